@@ -7,7 +7,7 @@ import io
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,20 +15,21 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.runs.job_facts import run_warnings
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
-from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
+from p2pfl.app.runs.over_seeds import SeedMean
 from p2pfl.app.runs.summaries import (
     Result,
     Summary,
     check_metric,
     goal_for,
+    published_metric,
     read_all,
     seed_means,
     summarise,
     unranked_note,
 )
+from p2pfl.app.runs.sweep_methods import is_sweep, seeds_in
 from p2pfl.app.runs.verdict_lines import WARNING, as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.app.terminal.options import Positional
@@ -44,7 +45,10 @@ from p2pfl.text import json_line, name_cell, one_line
 __all__ = ["report_command"]
 
 _ANY_WIDTH = 10_000
+_HTML = ("--ht", "--htm", "--html")  # the parser takes the beginning of a name too
 _DIGITS = 4  # of a metric
+_DOCTYPE = b"<!doctype html>"
+_TOLERANCE = 0.01
 _SHOWN = ("std", "min", "bottom10")  # columns for the spread over clients
 
 
@@ -53,10 +57,10 @@ class ReportOptions(GoalOptions):
     """Compare runs by the results in their folders: quality, speed and cost."""
 
     runs: Positional[tuple[Path, ...]]
-    """The folders of runs, such as runs/NAME. The folder of a group's member or of a sweep stands for all its runs."""
-    tolerance: float = 0.01
+    """The folders of runs, such as runs/NAME. That of a member stands for its runs, and a sweep's for its methods."""
+    tolerance: float = _TOLERANCE
     """Without --target, a run has converged when it is so close to its best value."""
-    html: Path | bool = False
+    html: bool | Path = False
     """Write a document about one run, or a page that compares several, to this file; by default to report.html."""
     csv: Path | None = None
     """Write all metrics to this file, one line per run; - for stdout."""
@@ -66,7 +70,7 @@ class ReportOptions(GoalOptions):
 
 def report_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
-    options = parse(ReportOptions, arguments, "p2pfl report")
+    options = parse(ReportOptions, _html_as_switch(arguments), "p2pfl report")
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")
     results = _read(options.runs)
     if all(result.group and not result.rows for result in results):
@@ -89,6 +93,12 @@ def report_command(arguments: list[str]) -> int:
     return 0
 
 
+def _html_as_switch(arguments: list[str]) -> list[str]:
+    """A folder after --html is a run, and not the file to write."""
+    folders = {place for place, word in enumerate(arguments) if word and Path(word).is_dir()}
+    return ["--html=true" if word in _HTML and place + 1 in folders else word for place, word in enumerate(arguments)]
+
+
 def _read(paths: Sequence[Path]) -> list[Result]:
     """Says what the history of a group's run lacks."""
     from p2pfl.app.runs.fetched_scripts import fetched_runs  # noqa: PLC0415 - --help needs none of these
@@ -97,21 +107,17 @@ def _read(paths: Sequence[Path]) -> list[Result]:
     from p2pfl.app.status.stored import read_result, to_compare  # noqa: PLC0415
     from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 
-    paths = [run for path in paths for run in _sweep_runs(path) or [path]]
+    seeds = {run for path in paths for run in seeds_in(path)}
+    paths = [run for path in paths for run in seeds_in(path) or [path]]
     found = [run for path in paths for run in group_runs(path) or fetched_runs(path) or several_courses(path) or [path]]
-    may_be_empty = {path: is_in_group(path) or is_of_script(path) for path in found}
+    may_be_empty = {path: path in seeds or is_in_group(path) or is_of_script(path) for path in found}
     results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=may_be_empty[path]))
     for result in results:
         if result.group is not None:
             notes = [row.meaning for row in result.group.troubles if row.key == "history"]
             for note in notes or [f"{result.name} has no pooled number yet"] * (not result.rows):
                 sys.stderr.write(f"note: {one_line(note)}\n")
-    return to_compare(results)
-
-
-def _sweep_runs(path: Path) -> list[Path]:
-    """The finished runs in the folder of a sweep; none for another folder."""
-    return sorted(report.parent for report in path.glob(f"*/seed-*/{REPORT}"))
+    return to_compare([replace(result, is_seed=result.path in seeds) for result in results])
 
 
 def _tell_of_empty(options: ReportOptions, result: Result) -> None:
@@ -157,18 +163,23 @@ def _describe(options: ReportOptions, results: list[Result]) -> None:
 def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
     reached = f"reaches {goal.target:g}" if goal.target else f"within {options.tolerance:g} of best"
     columns, rows = _cells(results, summaries, reached)
-    metric = options.metric or on_test_rows(goal.by, set.intersection(*({*each.metrics} for each in results)))
+    metric = options.metric or published_metric(results)
     means = seed_means(results, metric)
     by_run = {name: mean for names, mean in means.items() for name in names}
     records = [each | _of_seeds(metric, by_run.get(each["run"])) for each in _records(results, summaries)]
     _note_gaps(results)
-    if options.html:
+    if is_sweep(results):
+        _tell_of_methods(options, results, replace(goal, by=metric))
+    elif options.html:
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
         from p2pfl.app.status.html_page import page  # noqa: PLC0415 - only --html needs it
 
-        more = [f"{metric} over seeds"] * bool(means)
-        cells = [row + [str(by_run.get(each.name, ""))] * len(more) for row, each in zip(rows, results, strict=True)]
-        html = _document(results[0]) if is_alone else page(title, columns + more, cells, results, goal)
+        more = [f"{metric} over seeds"] * bool(means)  # beside the name, since a narrow page cuts off the last columns
+        seeds = [[str(by_run.get(each.name, ""))] * len(more) for each in results]
+        cells = [[row[0], *mean, *row[1:]] for row, mean in zip(rows, seeds, strict=True)]
+        html = (
+            _document(results[0]) if is_alone else page(title, [columns[0], *more, *columns[1:]], cells, results, goal)
+        )
         _write("--html", options.html, html)
     if options.csv is not None:
         _write("--csv", options.csv, _csv([*map(dict, records)]))
@@ -177,7 +188,7 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         sys.stderr.writelines(f"warning: {one_line(line)}\n" for line in _job_warnings(results))
     if options.json:
         sys.stdout.writelines(json_line(orjson.dumps(record)) for record in records)
-    elif str(options.csv) != "-":
+    elif str(options.csv) != "-" and not is_sweep(results):
         console = plain_console()
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
         sys.stdout.writelines(
@@ -194,6 +205,28 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
+
+
+def _tell_of_methods(options: ReportOptions, results: list[Result], goal: Goal) -> None:
+    """Show one headline and one table of a sweep, on the page and in the terminal."""
+    from p2pfl.app.status.comparison import BANDS, comparison_of  # noqa: PLC0415 - see `_read`
+    from p2pfl.app.status.html_page import page  # noqa: PLC0415
+
+    is_used = options.tolerance == _TOLERANCE or options.json or options.csv is not None
+    require(is_used, "--tolerance is for single runs, not for methods; add --json or --csv, or give --target")
+    compared = comparison_of(results, goal)
+    columns = [compared.row_title, *(column.title for column in compared.columns)]
+    rows = [[run.name, *(each.cells[place] for each in compared.columns)] for place, run in enumerate(compared.runs)]
+    if options.html:
+        _write("--html", options.html, page(compared.title, columns, rows, results, goal))
+    if not options.json and "-" not in (str(options.html), str(options.csv)):
+        plain_console().print(table(compared.title, columns, rows))
+        lines = (
+            f"{compared.sentence}.",
+            compared.detail.replace(BANDS, ""),
+            *(WARNING + each for each in compared.warnings),
+        )
+        sys.stdout.writelines(f"{one_line(line)}\n" for line in lines)
 
 
 def _job_warnings(results: Sequence[Result]) -> list[str]:
@@ -239,6 +272,7 @@ def _records(results: Sequence[Result], summaries: Sequence[Summary]) -> list[di
     return [
         asdict(summary) | ({"measured_on": result.measured_on} if result.measured_on else {}) | _of_job(result)
         for result, summary in zip(results, summaries, strict=True)
+        if result.report or not result.is_seed  # a sweep runs an interrupted seed again
     ]
 
 
@@ -344,5 +378,9 @@ def _write(option: str, to: Path | bool, text: str) -> None:
         sys.stdout.write(text)
         return
     with writing(option, path):
+        if option == "--html" and path.suffix.lower() not in (".html", ".htm") and path.is_file():
+            with path.open("rb") as file:  # it may be meant as a run, as the first match of `--html runs/*`
+                is_page = file.read(len(_DOCTYPE)) in (b"", _DOCTYPE)
+            require(is_page, f"--html would overwrite {path}, which is no page; name another file, or put --html last")
         path.write_text(text, encoding="utf-8")
     sys.stderr.write(f"{one_line(str(path))} is written\n" * (option == "--html"))

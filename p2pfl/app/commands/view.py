@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.script_folders import is_launched, member_folder
 from p2pfl.app.runs.summaries import run_names
+from p2pfl.app.runs.sweep_methods import seeds_in
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.stored_group import FolderStatus
 from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
@@ -41,7 +42,7 @@ class ViewOptions(GoalOptions):
     """Show a stored run in the browser, or compare several. The page is served until you press Ctrl-C."""
 
     runs: Positional[tuple[Path, ...]] = (Path("runs"),)
-    """The folders of runs, a folder of runs to list, or the folder of a group's member, or runs/NAME in it."""
+    """The folders of runs or sweeps, a folder of runs to list, the folder of a group's member, or runs/NAME in it."""
     listen: str = ":0"
     """The address of the page, as HOST:PORT; by default a free port for this host only."""
     browser: bool = True
@@ -91,9 +92,9 @@ def _folders(paths: Sequence[Path]) -> tuple[dict[str, Path], list[str]]:
     found: list[Path] = []
     named: list[Path] = []
     for path in paths:
-        inside = list(runs_in(path).values())
-        found += inside or [path]
-        if not inside or (len(inside) == 1 and is_in_group(path)):
+        inside, seeds = list(runs_in(path).values()), seeds_in(path)
+        found += [*inside, *seeds, path] if seeds else inside or [path]  # the list has each run of a sweep too
+        if seeds or not inside or (len(inside) == 1 and is_in_group(path)):
             named.append(found[-1])
     folders = dict(zip(run_names(found), found, strict=True))
     return folders, [name for name, path in folders.items() if path in named]

@@ -15,7 +15,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import FetchedScript, fetched_script
 from p2pfl.app.runs.job_facts import job_lines
 from p2pfl.app.runs.job_labels import job_labels
-from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions, without_seed
+from p2pfl.app.runs.over_seeds import SeedMean, kept_by, on_test_rows, repetitions, without_seed
 from p2pfl.app.runs.verdict_lines import HELD_OUT, OWN_MODELS_NOTE, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from p2pfl.host.status.status import NodeStatus, PooledLoop
 
 __all__ = [
-    "Result", "Summary", "check_metric", "common_metric", "goal_for", "labelled", "read_all", "run_names",
-    "seed_means", "summarise", "unranked_note",
+    "Result", "Summary", "check_metric", "common_metric", "goal_for", "labelled", "published_metric", "read_all",
+    "run_names", "seed_means", "summarise", "unranked_note",
 ]  # fmt: skip
 
 _SITES = "round.average"  # the curve that every script has: the number of sites in each mean
@@ -63,6 +63,8 @@ class Result:
     loops: list[PooledLoop] = field(default_factory=list)  # for the course of a script: see `NodeStatus.pooled`
     job: FetchedScript | None = None  # only for the run of a script that its submitter has fetched
     folder: str = ""  # the name of its folder, if `name` is a label in place of it
+    is_seed: bool = False  # whether it was named by the folder of its sweep
+    seeds: Sequence[Result] = ()  # only for a method, whose rows have their means, and their ranges as `bands`
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -94,9 +96,13 @@ class Result:
 
     @property
     def unfinished(self) -> str:
-        """The reason why a fetched job or a simulation has ended before its script did, or else empty."""
+        """The reason why a fetched job or a simulation has failed or has not come to its end, or else empty."""
         if self.rehearsal is not None and not self.rehearsal.has_ended:
             return plain(self.rehearsal.failure) or "it was interrupted"
+        if failure := self.report.get("divergence") or self.report.get("failure"):
+            return plain(str(failure))
+        if not self.report and (self.is_seed or any("virtual_seconds" in row for row in self.rows[:1])):
+            return "it still runs, was interrupted or has failed"
         return self.job.origin.unfinished if self.job and self.job.origin else ""
 
     @property
@@ -251,9 +257,15 @@ def common_metric(results: Iterable[Result]) -> str:
     return commonest
 
 
-def goal_for(results: Sequence[Result], goal: Goal) -> Goal:
+def published_metric(results: Sequence[Result]) -> str:
+    """The default metric for means over seeds. Runs that have diverged may lack it."""
+    ended = [result for result in results if result.has_ended] or results
+    return on_test_rows(common_metric(ended), set.intersection(*({*result.metrics} for result in ended)))
+
+
+def goal_for(results: Sequence[Result], goal: Goal, usual: Callable[[Sequence[Result]], str] = common_metric) -> Goal:
     """The goal with its metric. For a number that a script has named, also with the direction that its name shows."""
-    by = goal.by or common_metric(results)
+    by = goal.by or usual(results)
     if goal.better == "auto" and any(result.group or by in result.pooled for result in results):
         return replace(goal, by=by, better=_pooled_direction(by) or "auto")
     return replace(goal, by=by)
@@ -320,7 +332,7 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
     """The means of finished runs that differ only in their seed, by their names. Runs with one seed count as one."""
     found = {}
     finished = (each for each in results if each.report and "seed" in each.config)
-    for runs in repetitions(finished, lambda run: _without_graph_seed(run.config)):
+    for runs in repetitions(finished, _repeated_settings):
         seeds = {CourseShape(run.config).seed for run in runs}
         if len(seeds) > 1:
             values = [fmean(run.kept(metric) for run in runs if CourseShape(run.config).seed == seed) for seed in seeds]
@@ -328,11 +340,13 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
     return found
 
 
-def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
-    """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
+def _repeated_settings(run: Result) -> dict[str, Any]:
+    """The label in a sweep, or else the course. `--seed` sets the seed of a random graph too, so that is left out."""
     from p2pfl.app.course.config import with_settings  # noqa: PLC0415 - it loads numpy, which `report` spares
 
-    return with_settings(config, {"topology.parameters": without_seed(CourseShape(config).topology_parameters)})
+    if run.is_seed:
+        return {"label": str(run.path.parent)}
+    return with_settings(run.config, {"topology.parameters": without_seed(CourseShape(run.config).topology_parameters)})
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.runs.job_facts import code_warnings
-from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
+from p2pfl.app.runs.summaries import Result, check_metric, common_metric, goal_for, published_metric, unranked_note
+from p2pfl.app.runs.sweep_methods import by_method, is_sweep, lead_sentence, mean_of
 from p2pfl.app.runs.verdict_lines import OWN_MODELS, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
 from p2pfl.errors import require
@@ -21,8 +22,9 @@ from p2pfl.host.status.words import as_sentence, counted, listed, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["RunComparison", "comparison_of", "job_warnings"]
+__all__ = ["BANDS", "RunComparison", "comparison_of", "job_warnings"]
 
+BANDS = " Bands span the lowest to the highest seed."
 _MOST_COLUMNS = 8  # of the table with baselines; each number still has its chart
 _OWN_DATA = "the sites' own data"
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
@@ -35,13 +37,14 @@ class ComparedPoint(Struct, frozen=True):
     value: float
     seconds: float | None
     megabytes: float | None
+    band: tuple[float, float] | None = None  # of a method: its lowest and its highest seed
 
 
 class ComparedRun(Struct, frozen=True, kw_only=True):
-    """The curve of one run."""
+    """The curve of one run, or the mean curve of a method."""
 
     name: str
-    folder: str  # its name in the list of runs; empty beside baselines
+    folder: str  # its name in the list of runs; empty beside baselines, and for a method
     points: list[ComparedPoint]
     reached: ComparedPoint | None  # the first point at the target
     best: float | None
@@ -80,23 +83,26 @@ class RunComparison(Struct, frozen=True, kw_only=True):
     sentence: str
     detail: str
     metric: str
-    time_unit: str
+    time_unit: str = "simulated seconds"
     runs: list[ComparedRun]
-    clients: list[ComparedClient]
+    clients: list[ComparedClient] = []
     columns: list[ComparedColumn]
-    notes: list[ComparedNote]
+    notes: list[ComparedNote] = []
     warnings: list[str] = []
     """The reasons why the runs may not be comparable."""
     jobs: list[ComparedNote] = []
     """The origin of each fetched job."""
+    row_title: str = "run"
 
 
 def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Compare two or more runs. Without a target, it takes a round value that all reach. Raises ConfigError."""
     are_empty_jobs = all(result.job and not result.rows for result in results)
     require(not are_empty_jobs, "no round of these jobs has ended, so there is nothing to compare; open each alone")
-    goal = goal_for(results, goal)
+    goal = goal_for(results, goal, published_metric if is_sweep(results) else common_metric)
     check_metric(goal.by, results)
+    if is_sweep(results):
+        return _of_methods(results, goal)
     if any(result.is_baseline for result in results):
         return _with_baselines(results, goal)
     sign = -1 if goal.falls(goal.by) else 1
@@ -125,12 +131,7 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     if all(result.job for result in results):
         unfinished = {result.folder or result.name for result in results if result.unfinished}
         sentence, detail = _of_jobs(runs, goal.by, sign, unfinished)
-    if note := next(filter(None, (result.rows_note([goal.by]) for result in results)), ""):
-        if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
-            sentence, detail = "Training rows cannot tell which run is better", ""
-        detail = f"{detail} Note: {note}.".lstrip()
-    if in_gossip := [names[result.name] for result in results if goal.by in result.of_own_models]:
-        detail = f"{detail} In {', '.join(in_gossip)}, {short(goal.by)} describes {OWN_MODELS}.".lstrip()
+    sentence, detail = _with_caveats(sentence, detail, results, goal.by)
     if note := unranked_note(results, goal):
         sentence, detail = f"{short(goal.by)} in {len(runs)} runs", f"{detail} {note}."
         runs = [replace(run, reached=None, best=None) for run in runs]
@@ -149,6 +150,56 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         warnings=job_warnings(results),
         jobs=[ComparedNote(each.name, each.job_lines) for each in results if each.job],
     )
+
+
+def _with_caveats(sentence: str, detail: str, results: Sequence[Result], metric: str) -> tuple[str, str]:
+    """The sentence and its detail, with what the rows and the models behind the metric allow."""
+    if note := next(filter(None, (result.rows_note([metric]) for result in results)), ""):
+        if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
+            sentence, detail = "Training rows cannot tell which run is better", ""
+        detail = f"{detail} Note: {note}.".lstrip()
+    names = _short_names([result.name for result in results])
+    if in_gossip := [names[result.name] for result in results if metric in result.of_own_models]:
+        detail = f"{detail} In {', '.join(in_gossip)}, {short(metric)} describes {OWN_MODELS}.".lstrip()
+    return sentence, detail
+
+
+def _of_methods(results: Sequence[Result], goal: Goal) -> RunComparison:
+    """Compares the labels of a sweep by their means. Only a target that the user gives is looked for."""
+    methods, sign = by_method(results, goal), -1 if goal.falls(goal.by) else 1
+    target = goal.target or sign * math.inf
+    runs = [_run(each.name, "", _points(each, goal.by, costs=True), target, sign, n) for n, each in enumerate(methods)]
+    means = [mean_of(method, goal.by) for method in methods]
+    columns = [
+        ComparedColumn(goal.by, [str(each) if math.isfinite(each.mean) else "no mean" for each in means], []),
+        ComparedColumn("seeds", [_seeds_cell(method.seeds) for method in methods], []),
+        ComparedColumn("rounds", [_rounds_cell(method.seeds) for method in methods], []),
+        *(_columns_to_target(runs, target) if goal.target else ()),
+    ]
+    sentence = unranked_note(results, goal) or lead_sentence(methods, goal)
+    sentence, detail = _with_caveats(sentence, f"Mean ± sample deviation over the seeds.{BANDS}", results, goal.by)
+    unfinished = ([seed for seed in method.seeds if seed.unfinished] for method in methods)
+    return RunComparison(
+        title=f"{counted(len(methods), 'method')}, {len(results)} runs",
+        about=_about(results).removesuffix(", different seeds"),  # that would read as if the methods had different ones
+        sentence=sentence,
+        detail=detail,
+        metric=goal.by,
+        runs=runs,
+        columns=[column for column in columns if column is not None],
+        warnings=job_warnings([seeds[0] for seeds in unfinished if seeds]),  # the seeds of a method often fail alike
+        row_title="method",
+    )
+
+
+def _seeds_cell(seeds: Sequence[Result]) -> str:
+    finished = sum(seed.has_ended for seed in seeds)
+    return str(finished) if finished == len(seeds) else f"{finished} of {len(seeds)}"
+
+
+def _rounds_cell(seeds: Sequence[Result]) -> str:
+    ends = [seed.rows[-1]["round"] if seed.rows else 0 for seed in seeds]
+    return " to ".join(f"{end:,}" for end in sorted({min(ends), max(ends)}))
 
 
 def job_warnings(results: Sequence[Result]) -> list[str]:
@@ -180,9 +231,7 @@ def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
         sentence=f"The last {short(metric)} is {', '.join(ends)}",
         detail=" ".join(as_sentence(f"{result.name}: {result.measured_on}") for result in results),
         metric=metric,
-        time_unit="simulated seconds",
         runs=runs,
-        clients=[],
         columns=[column for column in columns if column is not None],
         notes=[ComparedNote("Summary", together.simulation_summary)],
     )
@@ -209,7 +258,10 @@ def _points(result: Result, metric: str, *, costs: bool) -> list[ComparedPoint]:
         return (row.get("virtual_seconds", real), _megabytes(row.get("bytes"))) if costs else (None, None)
 
     rows = (row for row in result.rows if metric in row["metrics"])
-    return [ComparedPoint(row["round"], row["metrics"][metric], *cost(row)) for row in rows]
+    return [
+        ComparedPoint(row["round"], row["metrics"][metric], *cost(row), row.get("bands", {}).get(metric))
+        for row in rows
+    ]
 
 
 def _common_target(curves: Sequence[Sequence[ComparedPoint]], sign: int) -> float:

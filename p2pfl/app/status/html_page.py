@@ -7,6 +7,7 @@ from html import escape
 from typing import Any
 
 from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.sweep_methods import by_method, is_sweep
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
@@ -30,22 +31,25 @@ _STYLE = """
 .charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(330px, 100%), 1fr)); gap: 28px;
   margin-top: 36px; }
 .charts svg { width: 100%; max-width: 440px; }
+@media print { .charts { grid-template-columns: 1fr 1fr; } }
 """
 
 
 def page(
     title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], results: Sequence[Result], goal: Goal
 ) -> str:
-    """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
+    """Make the whole file. `rows`: one per result, or per method of a sweep. The charts of `goal.by` come first."""
+    compared = comparison_of(results, goal)
+    if is_sweep(results):
+        results = by_method(results, goal)
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
     verdicts = "".join(verdict_section(f"Verdict on {result.name}", result.verdict) for result in results)
-    compared = comparison_of(results, goal)
     notes = "".join(simulation_section(note.title, note.lines) for note in compared.notes)
     notes += "".join(verdict_section(result.name, result.job_lines) for result in results)
     warnings = verdict_section("Before you compare", [WARNING + each for each in compared.warnings])
     main = f'{warnings}{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
-    footnote = "The symbol before the name of a run shows its line in all charts."
-    if not all(result.job for result in results):
+    footnote = f"The symbol before the name of a {compared.row_title} shows its line in all charts."
+    if not all(result.job or result.seeds for result in results):
         footnote += " In the table, a simulation counts the MB of all nodes, and a run on hosts those of one node."
     if any(result.is_baseline for result in results):
         title = compared.title
@@ -111,8 +115,14 @@ def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:
     wanted += [(name, "round") for name in spread]
     made = []
     for name, x in wanted:
-        lines = [ChartLine(result.name, result.points(name, _X[x]), place) for place, result in enumerate(results)]
+        lines = [_line(result, name, x, place) for place, result in enumerate(results)]
         if any(line.points for line in lines):
             title = "sites in the mean" if name == MEAN else name
             made.append((f"{title} by {x}", chart(title, x, lines)))
     return made
+
+
+def _line(result: Result, metric: str, x: str, place: int) -> ChartLine:
+    rows = [row for row in result.rows if metric in row.get("bands", ()) and _X[x](row) is not None]
+    lows, highs = ([(_X[x](row) or 0.0, row["bands"][metric][side]) for row in rows] for side in (0, 1))
+    return ChartLine(result.name, result.points(metric, _X[x]), place, band=[*lows, *reversed(highs)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from msgspec import Struct
@@ -12,6 +13,7 @@ from p2pfl.app.runs.fetched_scripts import fetched_runs
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.script_folders import scripts_in, several_courses
 from p2pfl.app.runs.summaries import Result, common_metric, labelled
+from p2pfl.app.runs.sweep_methods import seeds_in
 from p2pfl.app.status.comparison import RunComparison, comparison_of
 from p2pfl.app.status.stored import read_result, status_of, to_compare
 from p2pfl.errors import ConfigError
@@ -52,7 +54,8 @@ def runs_in(root: Path) -> dict[str, Path]:
     courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
     for job in sorted({path.parent.parent for path in root.glob("*/*/metrics.jsonl")}):  # a script with several runs
         courses |= {f"{job.name}/{run.name}": run for run in fetched_runs(job) if run != job}
-    found = (*group_runs(root), *scripts_in(root), *several_courses(root))
+    sweeps = sorted({path.parents[2] for path in root.glob("*/*/seed-*/metrics.jsonl")})
+    found = (*group_runs(root), *scripts_in(root), *several_courses(root), *sweeps)
     return {"." if path == root else path.name: path for path in found} | courses
 
 
@@ -71,7 +74,9 @@ def runs_answer(root: Path, names: Sequence[str]) -> RunsAnswer:
 def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal | None = None) -> RunsAnswer:
     """The answer about these runs. `goal`: how to compare them. Raises LookupError or ConfigError."""
     chosen = {name: folder_named(folders, name) for name in names}
-    results = [read_result(path, name, may_be_empty=len(chosen) == 1) for name, path in chosen.items()]
+    results = []
+    for name, path in chosen.items():
+        results += _read_seeds(path) or [read_result(path, name, may_be_empty=len(chosen) == 1)]
     results = to_compare(results)
     if len(results) > 1:
         comparison = comparison_of(results, goal or Goal())
@@ -80,6 +85,11 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
         others = [comparison_of(results, Goal(name)) for name in sorted(pooled)[:_MAX_OTHERS]]
         return RunsAnswer(comparison=comparison, others=others)
     return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
+
+
+def _read_seeds(sweep: Path) -> list[Result]:
+    runs = (Result.read(run, str(run.relative_to(sweep)), may_be_empty=True) for run in seeds_in(sweep))
+    return [replace(run, is_seed=True) for run in runs]
 
 
 def _last_value(result: Result, status: NodeStatus) -> str:
@@ -104,4 +114,5 @@ def _listing(folders: Mapping[str, Path]) -> list[ListedRun]:
         when = clock(last) if last else "not known"
         label = named.name if named.folder else ""
         rows.append((last, ListedRun(result.name, result.course, state, when, status.round, value, label)))
-    return [row for _, row in sorted(rows, key=lambda pair: -pair[0])]
+    sweeps = [ListedRun(name, "sweep", "", "", 0, "") for name, path in folders.items() if seeds_in(path)]
+    return sweeps + [row for _, row in sorted(rows, key=lambda pair: -pair[0])]

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
+from itertools import starmap
 from typing import TypeVar
 
 from p2pfl.tables.results.layout import short_number, ticks
@@ -38,12 +39,14 @@ class ChartLine:
     dots: bool = False
     gaps: Sequence[tuple[int, int]] = ()
     """The ranges of whole x, as (first, last), across which no line is drawn."""
+    band: Sequence[tuple[float, float]] = ()
+    """The outline of a shaded range around the line."""
 
 
 def chart(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
     """Draw one chart. Raises ValueError if no line has a point."""
     xs = [x for line in lines for x, _ in line.points if math.isfinite(x)]
-    ys = [y for line in lines for _, y in line.points if math.isfinite(y)]
+    ys = [y for line in lines for _, y in (*line.points, *line.band) if math.isfinite(y)]
     if not xs or not ys:
         raise ValueError("a chart needs points")
     across, up = ticks(min(xs), max(xs)), ticks(min(ys), max(ys))
@@ -111,7 +114,9 @@ def _path(line: ChartLine, place: Callable[[float, float], tuple[float, float]])
     shape = " ".join("M" + " L".join(f"{x:.1f} {y:.1f}" for x, y in piece) for piece in pieces)
     marked = [point for piece in pieces if line.dots or len(piece) == 1 for point in piece]
     dot = "".join(f'<circle class="point" cx="{x:.1f}" cy="{y:.1f}" r="3"/>' for x, y in marked)
-    return f'<g class="s{line.place % COLOURS}"><path class="curve" d="{shape}"{_dashes(line.place)}/>{dot}</g>'
+    outline = " L".join(f"{x:.1f} {y:.1f}" for x, y in starmap(place, _visible(line.band)))
+    band = f'<path class="band" d="M{outline}"/>' if outline else ""
+    return f'<g class="s{line.place % COLOURS}">{band}<path class="curve" d="{shape}"{_dashes(line.place)}/>{dot}</g>'
 
 
 def _dashes(place: int) -> str:

@@ -18,7 +18,7 @@ ROWS = [
 
 
 def made(*names: str, rows: list[dict[str, object]] = ROWS) -> str:
-    results = [Result(Path(name), name, "fedavg", rows, {}) for name in names]
+    results = [Result(Path(name), name, "fedavg", rows, {"rounds": len(rows)}) for name in names]
     return page("accuracy", ["run", "best"], [[name, "0.75"] for name in names], results, Goal("accuracy"))
 
 

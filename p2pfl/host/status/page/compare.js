@@ -18,7 +18,7 @@ function listView({ runs }) {
   });
   if (!runs.length) return messageView("No run is stored yet", "A run appears here after its first round.");
   const rows = runs.map(({ name, algorithm, state, when, rounds, result, label }) =>
-    [[tick(name), runsLink([name], label || name)], algorithm, state, when, grouped(rounds), result]);
+    [[tick(name), runsLink([name], label || name)], algorithm, state, when, state && grouped(rounds), result]);
   const chosen = runs.map((run) => run.name).filter((name) => ticked.has(name));
   return {
     title: "Runs",
@@ -32,7 +32,7 @@ function listView({ runs }) {
 function comparisonView(comparisons, width) {
   const choices = comparisons.map((each) => ({ ...each, key: each.metric, label: cutChoice(each.metric) }));
   const [comparison, chooser] = chosenOf(choices);
-  const { title, about, sentence, detail, runs, clients, columns, notes, warnings, jobs } = comparison;
+  const { title, about, sentence, detail, runs, clients, columns, notes, warnings, jobs, row_title } = comparison;
   const [left, right] = clients.length ? columnWidths(width, 630 / 1120) : [width];
   const rows = runs.map((run, n) => [
     [el("svg.key", { "aria-hidden": true }, runCurve(run, [{ x: 0, y: 6 }, { x: 30, y: 6 }])),
@@ -46,7 +46,7 @@ function comparisonView(comparisons, width) {
     body: [
       verdictSection(warnings.map((text) => `WARNING: ${text}`), "Before you compare"),
       el("div.pictures", {}, curvesFigure(comparison, left, chooser), clients.length > 0 && clientsFigure(comparison, right)),
-      scrolling("The runs in figures", table(["run", ...columns.map((column) => column.title)], rows)),
+      scrolling("The runs in figures", table([row_title, ...columns.map((column) => column.title)], rows)),
       notes.map(simulationSection),
       jobs.map(({ title, lines }) => verdictSection(lines, title)),
     ],
@@ -69,10 +69,12 @@ function curvesFigure({ metric, runs, time_unit, jobs }, width, chooser) {
   const room = narrow ? 0 : Math.min(widest, Math.max(...widths));
   const [right, bottom] = [width - room - 12, narrow ? 220 : 350];
   const points = runs.flatMap((run) => run.points);
-  const up = axis(points.map((point) => point.value), bottom, 10, 34);
+  const up = axis(points.flatMap((point) => point.band ?? point.value), bottom, 10, 34);
   const left = Math.max(46, tickWidth(up));
   const across = axis([0, ...points.map((point) => point[by])], left, right, 56, by === "round" ? 1 : 0);
   const place = (point) => ({ x: across.at(point[by]), y: up.at(point.value) });
+  const edge = (run, side) => run.points.map((point) => place({ ...point, value: point.band[side] }));
+  const outline = (run) => [...edge(run, 0), ...edge(run, 1).reverse()];
   const measured = runs.filter((run) => run.points.length);
   const ends = separate(measured.map((run) => ({ run, y: place(run.points.at(-1)).y + 4, height: 18 })), bottom + 18);
   const valueAt = (run, at) => {
@@ -94,6 +96,7 @@ function curvesFigure({ metric, runs, time_unit, jobs }, width, chooser) {
       gridRows(up, left, right),
       across.ticks.map((tick) => label("middle", { x: across.at(tick), y: bottom + 20 }, across.format(tick))),
       label("middle", { x: (left + right) / 2, y: bottom + 37 }, unit),
+      measured.map((run) => run.points[0].band && line(`band.s${run.colour}`, ...outline(run))),
       measured.map((run) => runCurve(run, run.points.map(place))),
       runs.map(({ reached, colour }) => reached && [
         line(`plumb.s${colour}`, place(reached), { x: place(reached).x, y: bottom }),

@@ -15,10 +15,22 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["allow_open_files", "available_cpus", "gpu_share", "ram_bytes", "thread_share"]
+__all__ = [
+    "allow_open_files",
+    "available_cpus",
+    "free_ram_bytes",
+    "gpu_share",
+    "peak_ram_bytes",
+    "ram_bytes",
+    "thread_share",
+]
 
 _MEMBERSHIPS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
+_MEMORY_FILES = (  # of versions 2 and 1: a group's limit, its use, and the entry of memory.stat for cached files
+    ("memory.max", "memory.current", "inactive_file"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+)
 _OWN_FILES = 16  # any process needs about so many for itself
 _SPARE_FILES = 512  # for those that the calling program has open, as a notebook does
 
@@ -36,6 +48,29 @@ def ram_bytes() -> int:
         for limit in _numbers(group / "memory.max") or _numbers(group / "memory.limit_in_bytes"):
             size = min(size, limit)
     return size
+
+
+def free_ram_bytes() -> int:
+    """Bytes of memory that can still be used without swapping, within the limits of this process's control groups."""
+    import psutil  # noqa: PLC0415 - slow to import
+
+    free: int = psutil.virtual_memory().available
+    for group in _control_groups("memory"):
+        for limit, used, cached in _MEMORY_FILES:
+            match _numbers(group / limit, group / used):
+                case [most, taken]:  # `taken` includes cached files, which the system drops when it must
+                    with suppress(OSError, ValueError):  # some sandboxes have no such entry
+                        words = (group / "memory.stat").read_text("ascii").split()
+                        taken -= int(words[words.index(cached) + 1])
+                    free = min(free, most - taken)
+    return free
+
+
+def peak_ram_bytes() -> int:
+    """The most memory that this process has had so far, on Linux."""
+    import resource  # noqa: PLC0415 - only POSIX has it
+
+    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def available_cpus() -> int:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import ctypes
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -28,11 +28,11 @@ from p2pfl.compute.job import EvaluateJob, FitJob, Job
 from p2pfl.compute.remote import is_users
 from p2pfl.compute.worker_pool import Portable
 from p2pfl.errors import ConfigError
-from p2pfl.learn.import_path import load_callable
+from p2pfl.learn.import_path import load_object
 from p2pfl.learn.model import Model
 from p2pfl.learn.seeded import seeded
 
-__all__ = ["PolarsSearch", "can_fork", "limit_openmp", "unused"]
+__all__ = ["PolarsSearch", "can_fork", "leads_to_polars", "limit_openmp", "one_thread", "unused"]
 
 _ITEMS = 100  # of a list that are searched; a longer one holds examples, which are all alike
 _MAPS = Path("/proc/self/maps")
@@ -60,6 +60,17 @@ def limit_openmp() -> None:
             ctypes.CDLL(file).omp_set_num_threads(1)
 
 
+@contextmanager
+def one_thread() -> Iterator[None]:
+    """Let torch compute as in a fork, since the order of a sum depends on the number of threads."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
 class PolarsSearch:
     """Searches the code and the objects of jobs for polars."""
 
@@ -71,7 +82,7 @@ class PolarsSearch:
         if "polars" not in sys.modules:
             return False
         parts = {part for job in jobs if isinstance(job, Portable) for part in _parts(job)}
-        self._found = {part: self._found[part] if part in self._found else _leads_to_polars(part) for part in parts}
+        self._found = {part: self._found[part] if part in self._found else leads_to_polars(part) for part in parts}
         return any(self._found.values())
 
 
@@ -81,11 +92,12 @@ def _parts(job: Portable) -> tuple[object, ...]:
     return job.model, job.shard.dataset, *named
 
 
-def _leads_to_polars(part: Any) -> bool:
+def leads_to_polars(part: Any) -> bool:
+    """Whether a model, a data set or the object of an import path may use polars."""
     left: list[Any] = [getattr(part, name, None) for name in ("module", "task", "store")]
     if isinstance(part, str) and ":" in part:
         with suppress(ConfigError):  # the job raises it itself
-            left.append(load_callable("train.function", part))
+            left.append(load_object("train.function", part))
     seen: dict[int, object] = {}
     while left:
         each = left.pop()

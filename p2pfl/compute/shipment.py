@@ -29,7 +29,9 @@ _PROTOCOL = 4
 class Shipment:
     """A value for any number of workers. They share the pages of its large tensors until they write to them."""
 
-    def __init__(self, value: object) -> None:
+    def __init__(self, value: object, *, is_shared: bool = True) -> None:
+        """`is_shared`: if false, all tensors are in the message, which then needs neither a file nor its sender."""
+        self.is_shared = is_shared
         self._value = value
         self._file: IO[bytes] | None = None
         self._offsets: dict[tuple[int, int], tuple[int, UntypedStorage]] = {}  # each storage stays at its address
@@ -95,7 +97,7 @@ class _Packer(ForkingPickler):
             return _typed, (self._storages.setdefault(_address(storage), storage), obj.dtype)
         if not isinstance(obj, UntypedStorage) or obj.device.type != "cpu":
             return NotImplemented
-        if obj.nbytes() <= _SMALL:
+        if obj.nbytes() <= _SMALL or not self._shipment.is_shared:
             return _copied, (bytes(_bytes(obj)),)
         return _shared, (self._shipment, self._shipment.offset(obj), obj.nbytes())
 

@@ -207,17 +207,21 @@ def with_objects(setup: Setup, outcome: Outcome) -> Outcome:
     return replace(outcome, _modules=ModuleMaker(setup))
 
 
-def now_or_awaited(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
-    """Do the work now or, in a running event loop, when the result is awaited."""
+def now_or_awaited(
+    work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int, heading: Callable[[], str] = str
+) -> ResultT:
+    """Do the work now or, in a running event loop, when the result is awaited. `heading`: see `progress_line`."""
     with suppress(RuntimeError):
         asyncio.get_running_loop()
-        return cast("ResultT", _on_thread(work, ended, rounds))  # the results can be awaited, too
+        return cast("ResultT", _on_thread(work, ended, rounds, heading))  # the results can be awaited, too
     return work(ended=ended)
 
 
-async def _on_thread(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
+async def _on_thread(
+    work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int, heading: Callable[[], str]
+) -> ResultT:
     """Simulate on a thread. `ended` is called there, and progress is shown from the event loop."""
-    loop, stopped, show = asyncio.get_running_loop(), threading.Event(), progress_line(rounds)
+    loop, stopped, show = asyncio.get_running_loop(), threading.Event(), progress_line(rounds, heading)
 
     def after_round(done: Round) -> None:
         if stopped.is_set():

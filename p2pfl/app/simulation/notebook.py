@@ -22,8 +22,8 @@ __all__ = ["plot_rounds", "progress_line", "round_cells", "round_rows", "rounds_
 _MAX_ROWS = 12
 
 
-def progress_line(rounds: int) -> Callable[[Round], None]:
-    """A function that shows the last round below the running cell. Outside of a notebook it does nothing."""
+def progress_line(rounds: int, heading: Callable[[], str] = str) -> Callable[[Round], None]:
+    """A function that shows the last round below the running cell, after `heading`. Elsewhere it does nothing."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if not hasattr(shell, "kernel"):
         return lambda done: None
@@ -32,7 +32,7 @@ def progress_line(rounds: int) -> Callable[[Round], None]:
 
     def show(done: Round) -> None:
         found = "  ".join(f"{name} {value:.4f}" for name, value in _brief(done))
-        line.update(ipython.HTML(escape(f"round {done.round} of {rounds}  {found}")))
+        line.update(ipython.HTML(escape(f"{heading()}round {done.round} of {rounds}  {found}")))
 
     return show
 

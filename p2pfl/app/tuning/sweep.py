@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.build import Setup
 from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
-from p2pfl.app.simulation.api import note_default_data, noted_outcome, now_or_awaited, with_objects
+from p2pfl.app.simulation.api import note_default_data, now_or_awaited
 from p2pfl.app.simulation.arguments import (
     AlgorithmChoice,
     Course,
@@ -29,9 +29,10 @@ from p2pfl.app.simulation.arguments import (
 )
 from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows
-from p2pfl.app.simulation.notes import NoteLog, failure_lines
+from p2pfl.app.simulation.notes import NoteLog
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.tuning.record import Record, unknown_notes
+from p2pfl.app.tuning.sweep_runs import RunPool, SweepRun, usable_workers
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
 from p2pfl.learn.import_path import forget_loaded
@@ -58,6 +59,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     model: ModelChoice = None,
     rounds: int | None = None,
     folder: str | Path | None = None,
+    workers: int = 0,
 ) -> Sweep:
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
@@ -66,6 +68,8 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     settings are checked before the first run. `seeds`: each algorithm runs once with each.
     `folder`: keeps the runs, for `p2pfl report`. The same call then runs only those that are missing. It raises
     ConfigError if a label's finished runs had other settings, data or code.
+    `workers`: the most runs at a time; 0: one for each CPU. Runs in workers change no variables of your program. With
+    1, all runs are made in your process, with its number of threads.
 
     A label may be a text, a number or a tuple. A run that diverges counts as NaN. Any other error ends the sweep; it
     has a note with the label, and the `Sweep` of the runs before it as `error.finished`.
@@ -76,6 +80,8 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     refuse_script(course, "p2pfl.sweep")
     for name, given in (("algorithms", algorithms), ("seeds", seeds)):
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
+    workers = without_numpy(workers)
+    require(isinstance(workers, int) and workers >= 0, f"workers is {workers!r}; give a count, or 0 for all CPUs")
     context, changes = copy_context(), changes_of(data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
     seeds = [*dict.fromkeys(map(without_numpy, seeds))]
@@ -98,26 +104,38 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
     unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
     context.run(note_default_data, *(configs[label][0] for label in unnamed))
+    planned = [(label, config) for label, by_seed in configs.items() for config in by_seed]
+    most_rounds = max(config.course.rounds for _, config in planned)
+    runs: list[SweepRun] = []
 
     def work(ended: Callable[[Round], None]) -> Sweep:
         notes = NoteLog()
-        unlike = [*unlike_courses({label: runs[0] for label, runs in configs.items()}, alike)]
+        unlike = [*unlike_courses({label: each[0] for label, each in configs.items()}, alike)]
         if is_module(model) and len(seeds) > 1:
             unlike.append("model is a module, so all seeds have its first weights; give its class to vary these too")
         notes.say(f"note: {note}" for note in unlike)
         outcomes: dict[Any, dict[int, Outcome]] = {}
-        with ExitStack() as locks:
-            records = {} if folder is None else _records(Path(folder), contenders, alike, locks, notes)
-            for label, runs in configs.items():
-                for config in runs:
-                    with _naming(f"{label}, seed {config.seed}", outcomes):
-                        outcome = _outcome(setup_from(config, model, data), records.get(label), notes, label, ended)
-                    outcomes.setdefault(keys[label], {})[config.seed] = outcome
+        with ExitStack() as ending:
+            records = {} if folder is None else _records(Path(folder), contenders, alike, ending, notes)
+            prepare = partial(setup_from, model=model, data=data)
+            runs.extend(SweepRun(label, config, prepare, records.get(label)) for label, config in planned)
+            ending.callback(_show, "")
+            usable = ending.enter_context(usable_workers(runs, workers))
+            pool = ending.enter_context(closing(RunPool(runs, usable, notes, ended)))
+            for run in runs:
+                with _naming(run.name, outcomes):
+                    outcome = pool.outcome(run)
+                outcomes.setdefault(keys[run.label], {})[run.config.seed] = outcome
         notes.say(f"note: {note}" for note in unlike_work(outcomes))
         return Sweep(outcomes)
 
-    most_rounds = max(runs[0].course.rounds for runs in configs.values())
-    return now_or_awaited(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
+    def heading() -> str:
+        return f"{sum(run.outcome is not None for run in runs)} of {len(runs)} runs are done; "
+
+    def show(done: Round) -> None:
+        _show(f"{heading()}round {done.round} of {most_rounds}")
+
+    return now_or_awaited(lambda ended: context.run(work, ended), show, most_rounds, heading)
 
 
 @contextmanager
@@ -149,19 +167,11 @@ def _records(
     return records
 
 
-def _outcome(
-    setup: Setup, record: Record | None, notes: NoteLog, label: str, ended: Callable[[Round], None]
-) -> Outcome:
-    """Simulate one run, unless the record has it."""
-    run = f"{label}, seed {setup.config.seed}"
-    if record is None:
-        return noted_outcome(setup, notes, run, ended=ended)
-    from p2pfl.app.tuning.sweep_folder import run_and_store, stored_outcome  # noqa: PLC0415 - loads torch
-
-    if (stored := stored_outcome(record, setup)) is None:
-        return run_and_store(record, setup, partial(noted_outcome, notes=notes, run=run), ended)
-    notes.say(failure_lines(stored), run)
-    return with_objects(setup, stored)
+def _show(text: str) -> None:
+    """Replace the line of progress on a terminal. A bar of rich has a thread, whose lock a fork could inherit."""
+    if sys.stderr is not None and sys.stderr.isatty():
+        sys.stderr.write(f"\x1b[K{text}\r")
+        sys.stderr.flush()
 
 
 @dataclass(frozen=True, slots=True)

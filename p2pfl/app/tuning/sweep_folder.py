@@ -33,7 +33,7 @@ from p2pfl.atomic import whole_file
 from p2pfl.errors import require
 from p2pfl.sim.report import Round
 
-__all__ = ["check_label", "label_record", "run_and_store", "stored_outcome"]
+__all__ = ["check_label", "label_record", "note_finished", "run_and_store", "stored_outcome"]
 
 _OUTCOME = "outcome.safetensors"
 _SETTLED = {"data.source": "in memory", "data.standardise": False, "data.prepare": "alone"}
@@ -114,14 +114,24 @@ def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
 def run_and_store(
     record: Record, setup: Setup, simulate: Callable[..., Outcome], ended: Callable[[Round], None]
 ) -> Outcome:
-    """Simulate a run in its folder. If a seat could never train, that may pass, so it counts only if it diverged."""
+    """Simulate a run in its folder. It counts only after `note_finished`."""
     config, path = setup.config, _path(record, setup)
     with RunFolder(path.parent, to_mapping(config), path.name) as folder:
         outcome = recorded_run(folder, setup, simulate, ended, time.perf_counter())
-    if outcome.divergence or not (outcome.hopeless or outcome.broken_workers):
+    if _counts(outcome):
         _store(outcome, path / _OUTCOME)
-        record.add(TrialResult(config.seed, config.course.rounds, {"seed": config.seed}))
     return outcome
+
+
+def note_finished(record: Record, config: Config[Any], outcome: Outcome) -> None:
+    """Add a run that `run_and_store` has made to the record, if it counts."""
+    if _counts(outcome):
+        record.add(TrialResult(config.seed, config.course.rounds, {"seed": config.seed}))
+
+
+def _counts(outcome: Outcome) -> bool:
+    """If a seat could never train, that may pass, so the run counts only if it diverged."""
+    return bool(outcome.divergence) or not (outcome.hopeless or outcome.broken_workers)
 
 
 def _store(outcome: Outcome, path: Path) -> None:

@@ -26,7 +26,7 @@ def fill(params, value=1.0):
 
 
 def sweep(folder, algorithms, **more):
-    usual = {"data": (X, Y), "model": "logistic", "rounds": 2, "seeds": [0, 1]}
+    usual = {"data": (X, Y), "model": "logistic", "rounds": 2, "seeds": [0, 1], "workers": 1}
     return p2pfl.sweep({"topology": {"n": 3}}, algorithms=algorithms, folder=folder, **usual | more)
 
 

@@ -1,0 +1,269 @@
+"""Makes the runs of a sweep: short ones in this process, and long ones side by side in forks of it.
+
+A fork has the caller's functions, classes and data as they are, so nothing is imported again, and no script runs twice.
+This process prepares each run, since polars would wait forever in a fork. It also repeats a run that has failed in a
+worker, so the caller gets the error itself, with its traceback.
+"""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from typing import Any
+
+import psutil
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.permission import reaches
+from p2pfl.app.simulation.api import noted_outcome, with_objects
+from p2pfl.app.simulation.notes import NoteLog, failure_lines
+from p2pfl.app.simulation.run import Outcome
+from p2pfl.app.tuning.record import Record
+from p2pfl.app.tuning.worker import WorkerProcess
+from p2pfl.capacity import available_cpus, free_ram_bytes, peak_ram_bytes
+from p2pfl.sim.report import Round
+
+__all__ = ["RunPool", "SweepRun", "usable_workers"]
+
+log = logging.getLogger("p2pfl.app")
+
+_LONG_SECONDS = 0.25  # of CPU time; a fork, its page faults and its answer cost about a fifth of that
+_IMPORT_SECONDS = 3.0  # a first round may spend so long on imports, which later runs and forks then have
+_WATCH_SECONDS = 0.2  # between two looks at the free memory
+_SPARE = 0.1  # the share of the free memory that workers leave
+
+
+@dataclass(eq=False)
+class SweepRun:
+    """One algorithm with one seed."""
+
+    label: str
+    config: Config[Any]
+    prepare: Callable[[Config[Any]], Setup]
+    record: Record | None
+    outcome: Outcome | None = None
+    notes: list[tuple[list[str], str]] = field(default_factory=list)
+    """The arguments of `NoteLog.say` in its worker. They wait until the runs before it have ended."""
+
+    @property
+    def name(self) -> str:
+        """The words for it in notes and errors."""
+        return f"{self.label}, seed {self.config.seed}"
+
+    def begin(self) -> Setup:
+        """Prepare the run. It then has its `outcome`, if its folder has one."""
+        setup = self.prepare(self.config)
+        if self.record is not None:
+            from p2pfl.app.tuning.sweep_folder import stored_outcome  # noqa: PLC0415 - loads torch
+
+            if (stored := stored_outcome(self.record, setup)) is not None:
+                self.outcome = with_objects(setup, stored)
+        return setup
+
+    def simulate(self, setup: Setup, notes: NoteLog, ended: Callable[[Round], None]) -> Outcome:
+        """Simulate the run, and write its folder."""
+        simulate = partial(noted_outcome, notes=notes, run=self.name)
+        if self.record is None:
+            return simulate(setup, ended=ended)
+        from p2pfl.app.tuning.sweep_folder import run_and_store  # noqa: PLC0415 - loads torch
+
+        return run_and_store(self.record, setup, simulate, ended)
+
+    def end(self, outcome: Outcome) -> None:
+        """Take the result of `simulate`. Only the sweep's own process may write to the record."""
+        self.outcome = outcome
+        if self.record is not None:
+            from p2pfl.app.tuning.sweep_folder import note_finished  # noqa: PLC0415 - loads torch
+
+            note_finished(self.record, self.config, outcome)
+
+
+@contextmanager
+def usable_workers(runs: Sequence[SweepRun], wanted: int) -> Iterator[int]:
+    """The most workers that a sweep can have. Where it can have any, torch has one thread in the block, as they do."""
+    if wanted == 1 or not all(run.config.shape.kind.trains for run in runs):
+        yield 1
+        return
+    from p2pfl.compute.fork_safety import can_fork, one_thread  # noqa: PLC0415 - loads torch
+
+    if not can_fork() or multiprocessing.current_process().daemon:  # A daemon may have no children.
+        yield 1
+        return
+    with one_thread():
+        yield wanted or available_cpus()
+
+
+class _RunIsLong(Exception):
+    """Ends a run in this process, so that it begins again in a worker."""
+
+
+class RunPool:
+    """Gives the outcomes and the notes of runs in their order, while workers are ahead with later ones."""
+
+    def __init__(self, runs: Sequence[SweepRun], workers: int, notes: NoteLog, ended: Callable[[Round], None]) -> None:
+        """`ended` is called after each round of the earliest unfinished run."""
+        self._runs = runs
+        self._wanted = min(workers, len(runs))
+        self._notes = notes
+        self._ended = ended
+        self._limit = 1  # of workers; 1: no further run gets one
+        self._running: dict[SweepRun, tuple[WorkerProcess, Setup]] = {}  # in the order of the runs
+        self._ram_before = psutil.Process().memory_info().rss
+        self._spare_ram = _SPARE * free_ram_bytes()
+
+    def outcome(self, run: SweepRun) -> Outcome:
+        """Wait for the earliest unfinished run. Raises its error."""
+        while run.outcome is None:
+            self._start_workers()
+            if run in self._running:
+                self._hear(run)
+            elif run.outcome is None:
+                self._run_here(run)
+        self._say_notes(run)
+        self._notes.say(failure_lines(run.outcome), run.name)  # those of a stored run
+        return run.outcome
+
+    def close(self) -> None:
+        """Kill all workers."""
+        while self._running:
+            self._kill_latest()
+
+    def _say_notes(self, run: SweepRun) -> None:
+        while run.notes:
+            self._notes.say(*run.notes.pop(0))
+
+    def _run_here(self, run: SweepRun) -> None:
+        """Make a run in this process. The first long one shows how many workers fit, and is then left to them."""
+        setup = run.begin()
+        if run.outcome is not None:
+            return
+        rounds = run.config.course.rounds
+        times = [time.thread_time() + _IMPORT_SECONDS]
+
+        def ended(done: Round) -> None:
+            self._ended(done)
+            times.append(time.thread_time())
+            pace = (times[-1] - times[1]) / (len(times) - 2) if len(times) > 2 else times[1] - times[0]
+            if self._wanted > 1 and pace * rounds > _LONG_SECONDS:
+                self._choose_limit()
+                if self._limit > 1 and 2 * done.round <= rounds and _is_forkable(setup):
+                    raise _RunIsLong
+
+        with suppress(_RunIsLong):
+            run.end(run.simulate(setup, self._notes, ended))
+
+    def _choose_limit(self) -> None:
+        each = max(1, peak_ram_bytes() - self._ram_before)
+        self._limit = max(1, min(self._wanted, int((free_ram_bytes() - self._spare_ram) / each)))
+        self._wanted = 1  # The choice is made once, or a run that fails in a worker would go back to one.
+
+    def _start_workers(self) -> None:
+        for run in self._runs:
+            if self._limit == 1 or len(self._running) >= self._limit:
+                return
+            if run.outcome is None and run not in self._running:
+                try:
+                    self._start(run)
+                except Exception as error:  # noqa: BLE001 - an error of the run is raised again at its turn
+                    self._go_on_alone(run, repr(error))
+
+    def _start(self, run: SweepRun) -> None:
+        from p2pfl.compute.fork_safety import unused  # noqa: PLC0415 - loads torch
+
+        setup = run.begin()
+        if run.outcome is not None:
+            return
+        if not _is_forkable(setup):
+            self._go_on_alone(run, "it may use a library that would wait forever in a fork")
+            return
+        with unused(()) as held:
+            worker = WorkerProcess(multiprocessing.get_context("fork"), partial(_serve, run, setup, held))
+            self._running[run] = worker, setup
+
+    def _hear(self, earliest: SweepRun) -> None:
+        """Take in the next messages of the workers, and keep them within the memory."""
+        ready = wait([worker.pipe for worker, _ in self._running.values()], _WATCH_SECONDS)
+        for run, (worker, setup) in [*self._running.items()]:
+            if worker.pipe not in ready or run not in self._running:
+                continue
+            try:
+                (message,) = worker.pipe.recv()
+            except Exception as error:  # noqa: BLE001 - it has died, or has sent an object that cannot be rebuilt
+                self._go_on_alone(run, f"its worker has failed with {error!r}")
+                continue
+            if isinstance(message, Outcome):
+                worker.close()
+                del self._running[run]
+                run.end(with_objects(setup, message))
+            elif not isinstance(message, Round):
+                run.notes.append(message)
+            elif run is earliest:
+                self._say_notes(run)
+                self._ended(message)
+        if len(self._running) > 1 and free_ram_bytes() < self._spare_ram:  # Runs grow, as their clients gain states.
+            self._kill_latest()
+            self._limit = min(self._limit, len(self._running))
+
+    def _go_on_alone(self, run: SweepRun, reason: str) -> None:
+        """Leave this run and all later ones to this process."""
+        log.info("the sweep goes on in one process from %s, because %s", run.name, reason)
+        self._limit = 1
+        while run in self._running:
+            self._kill_latest()
+
+    def _kill_latest(self) -> None:
+        _, (worker, _) = self._running.popitem()
+        worker.close()
+
+
+def _is_forkable(setup: Setup) -> bool:
+    from p2pfl.compute.fork_safety import can_fork, leads_to_polars  # noqa: PLC0415 - loads torch
+
+    if not can_fork() or not sys.modules.keys().isdisjoint(("jax", "tensorflow")):  # They need their threads.
+        return False
+    code = [reach.value for reach in reaches(setup.config) if reach.is_code]
+    return "polars" not in sys.modules or not any(map(leads_to_polars, (setup.model, setup.dataset, *code)))
+
+
+class _SentNotes(NoteLog):
+    """The log of a worker."""
+
+    def __init__(self, send: Callable[[object], None]) -> None:
+        super().__init__()
+        self._send = send
+
+    def say(self, lines: Iterable[str], run: str = "") -> None:
+        if said := [*lines]:
+            self._send((said, run))
+
+
+def _serve(run: SweepRun, setup: Setup, held: ExitStack, pipe: Connection[Any, Any]) -> None:
+    """Make one run in a fork. It sends notes, rounds and the outcome, and after an error it just ends."""
+    from p2pfl.compute.fork_safety import limit_openmp  # noqa: PLC0415 - loads torch
+    from p2pfl.compute.shipment import Shipment  # noqa: PLC0415 - loads torch
+
+    def send(message: object) -> None:
+        pipe.send_bytes(Shipment(message, is_shared=False).message())
+
+    def end_with_parent() -> None:
+        pipe.poll(None)  # The parent sends nothing, so this waits until it is gone.
+        os._exit(1)
+
+    held.close()
+    limit_openmp()
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    with suppress(Exception, SystemExit):
+        outcome = run.simulate(setup, _SentNotes(send), send)
+        for stream in filter(None, (sys.stdout, sys.stderr)):  # The parent kills it once it has the outcome.
+            stream.flush()
+        send(outcome)

@@ -76,16 +76,20 @@ def test_a_report_averages_the_kept_rounds(
     assert [json.loads(line).get("seeds") for line in capsys.readouterr().out.splitlines()] == [2, 2, 2, None]
 
 
-def test_a_sweep_shows_the_personal_test_metric_of_the_kept_round() -> None:
+def test_a_sweep_and_its_report_show_the_personal_test_metric_of_the_kept_round(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     settings = {"course.keep": "best", "partition.holdout": 0.2, "partition.consistent": True, "train.lr": 1.0}
     settings |= {"topology.n": 4, "data.subsample": 0.2}
-    runs = p2pfl.sweep(algorithms=["ditto"], rounds=6, settings=settings)
+    runs = p2pfl.sweep(algorithms=["ditto"], rounds=6, settings=settings, folder=tmp_path)
     outcomes = runs.outcomes["ditto"].values()
     kept = [max(each.rounds, key=lambda done: done.metrics["client_accuracy"]) for each in outcomes]
     assert any(done.round < 6 for done in kept)
     values = [done.metrics["client_test_accuracy"] for done in kept]
     assert repr(runs) == f"ditto: client_test_accuracy {fmean(values):.4f} ± {stdev(values):.4f}"
     assert runs.summary()["std"][0] == pytest.approx(stdev(values))
+    report_command([str(tmp_path)])
+    assert repr(runs).replace("ditto:", "ditto has") in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("course", [{}, {"name": "dpsgd"}, {"coordinator": "peers"}, {"evaluate_every": 2}], ids=str)

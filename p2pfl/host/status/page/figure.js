@@ -87,7 +87,7 @@ function figure({ id, title, note, width, height, shapes, stops, summary, tables
     el("figcaption", {},
       el("h2", {}, title),
       el("div.caption.note", {}, note, chosen && el("p.values", {}, chosen.text()))),
-    el("svg.picture", attributes, shapes, chosen && cursorMark(chosen, height)),
+    el("svg.picture", { ...attributes, viewBox: `0 0 ${width} ${height}` }, shapes, chosen && cursorMark(chosen, height)),
     el("div.unseen", {}, tables.map(([columns, rows]) => rows.length > 0 && [
       table(columns, rows.slice(0, MOST_TABLE_ROWS)),
       rows.length > MOST_TABLE_ROWS && el("p", {}, `${grouped(rows.length - MOST_TABLE_ROWS)} more`),

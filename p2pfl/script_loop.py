@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["LOOP", "adopt_given_loop", "adopt_short_refusals", "loop_environment", "prefer_uvloop"]
+__all__ = ["LOOP", "adopt_command_defaults", "adopt_given_loop", "loop_environment", "prefer_uvloop"]
 
 LOOP = "P2PFL_LOOP"
 """An environment variable: uvloop or asyncio."""
@@ -31,11 +31,13 @@ def adopt_given_loop() -> None:
         prefer_uvloop()
 
 
-def adopt_short_refusals() -> None:
-    """Show refusals without a traceback if a command has started this process."""
+def adopt_command_defaults() -> None:
+    """Show refusals without a traceback, and collect less garbage, if a command has started this process."""
     if os.environ.pop(_BY_COMMAND, ""):  # it is not meant for the programs that the script starts
-        from p2pfl.script_errors import show_refusals_as_lines  # noqa: PLC0415 - each `import p2pfl` loads this module
+        from p2pfl.collector import collect_less  # noqa: PLC0415 - each `import p2pfl` loads this module
+        from p2pfl.script_errors import show_refusals_as_lines  # noqa: PLC0415 - likewise
 
+        collect_less()
         show_refusals_as_lines()
 
 

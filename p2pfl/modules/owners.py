@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections.abc import Mapping
 from itertools import chain
@@ -10,6 +9,7 @@ from itertools import chain
 import torch
 from torch import Tensor, nn
 
+from p2pfl.collector import instances_of
 from p2pfl.modules.internals import call_internal
 
 __all__ = ["LooseTensors"]
@@ -24,7 +24,7 @@ class LooseTensors:
         alone = _users(torch.empty(1))
         names = {leaf.data_ptr(): name for name, leaf in plain.items() if _users(leaf) > alone}
         self._places: dict[str, tuple[int, weakref.ref[nn.Module], str]] = {}
-        for layer in (each for each in gc.get_objects() if issubclass(type(each), nn.Module)) if names else ():
+        for layer in instances_of(nn.Module) if names else ():
             for key, tensor in _tensors(layer).items():
                 if tensor.data_ptr() in names:
                     self._places[names[tensor.data_ptr()]] = tensor.data_ptr(), weakref.ref(layer), key

@@ -5,11 +5,11 @@ Seeding the generator in secret would not do: a script may seed it again, and th
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from p2pfl.collector import instances_of
 from p2pfl.privacy.gate import Gate
 
 __all__ = ["PlainOpacus"]
@@ -33,7 +33,7 @@ class PlainOpacus:
             return False
         marked = [leaf for name, leaf in named if hasattr(leaf, "summed_grad") or name.startswith("_module.")]
         if marked and self._optimizers is None:  # nothing leads from a parameter to its optimizer
-            found = (each for each in gc.get_objects() if issubclass(type(each), opacus.DPOptimizer))
+            found = instances_of(opacus.DPOptimizer)
             places = {leaf.data_ptr() for leaf in marked if hasattr(leaf, "data_ptr")}
             self._optimizers = [each for each in found if any(own.data_ptr() in places for own in each.params)]
         return bool(marked)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 HELPERS = (
-    "atomic", "bounds", "capacity", "errors", "forks", "offload", "script_errors", "script_loop", "text",
+    "atomic", "bounds", "capacity", "collector", "errors", "forks", "offload", "script_errors", "script_loop", "text",
     "users_code", "version",
 )  # fmt: skip
 CORE = (
@@ -115,7 +115,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "default_modes",  # a decorator
     "lazy_loader.attach_stub", "__all__.remove", "str", "version",  # the exports of a package
     "internal",  # imports a private member of torch
-    "adopt_given_loop", "adopt_short_refusals",  # exceptions: they act only in a script that a command has started
+    "adopt_given_loop", "adopt_command_defaults",  # exceptions: they act only in a script that a command has started
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

@@ -17,13 +17,20 @@ from typing import Any
 
 from p2pfl.app.simulation.scripts.process_state import is_users_spec
 from p2pfl.app.terminal.script_file import module_files
+from p2pfl.errors import MessageError
+from p2pfl.wire.fields import check_fields, has_tensors, is_fixed, is_recursive
+from p2pfl.wire.message import Message
 
 __all__ = ["preload", "quiet_fork"]
 
 _Import = tuple[str, list[str]]  # a module, and the names that are imported from it
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
 _OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group")
-_OF_TORCH = ("p2pfl.modules.kinds", "p2pfl.modules.personal", "p2pfl.modules.probe", "p2pfl.privacy.record_budget")
+_OF_TORCH = (
+    "p2pfl.modules.checksums", "p2pfl.modules.followers", "p2pfl.modules.kinds", "p2pfl.modules.optimizers",
+    "p2pfl.modules.personal", "p2pfl.modules.probe", "p2pfl.modules.tensor_facts", "p2pfl.privacy.record_budget",
+    "torch._dynamo",  # any optimizer loads it
+)  # fmt: skip
 
 
 class _OwnCode(Exception):
@@ -50,6 +57,7 @@ def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
             return number
         if asked or _has_threads():
             return number
+    _fill_caches()
     return None
 
 
@@ -66,7 +74,21 @@ def _imports() -> Iterator[_Import]:
         for file, package in files:
             yield from _leading_imports(file, package, set())
     if "torch" in sys.modules:
-        yield from ((module, []) for module in (*_OF_TORCH, "torch._dynamo"))  # any optimizer loads the last one
+        yield from ((module, []) for module in _OF_TORCH)
+        if find_spec("tabulate"):
+            yield "tabulate", []  # torch._dynamo loads it at each exit
+
+
+def _fill_caches() -> None:
+    """Do once what each member would do at its start."""
+    kinds = Message.__subclasses__()
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+        for examine in (check_fields, has_tensors, is_fixed, is_recursive):
+            with suppress(MessageError):  # a member that uses the type raises it
+                examine(kind)
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.manual_seed(torch.initial_seed())  # it reads the source of all its callers
 
 
 def _leading_imports(file: Path, package: str, seen: set[str]) -> Iterator[_Import]:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicing import Slicing
 from tests.group.members import Hosts
 from tests.sweeps import full
@@ -19,6 +20,7 @@ async def test_a_short_vector_has_few_adders_in_a_large_group(size, adders, monk
         return plans[-1]
 
     monkeypatch.setattr(Slicing, "plan", keep)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     means = await Hosts(10).run(lambda group, number: group.average(np.full(size, number, np.float32)))
     assert all((mean == 4.5).all() for mean in means)
     assert [len(each.sums) for each in plans] == [adders]

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 
 from p2pfl.group.calls.caller import GroupCaller
@@ -31,6 +32,20 @@ async def test_a_masked_step_takes_seven_round_trips(monkeypatch, members, sprea
         return clock() - began
 
     seconds = await Hosts(members, latency=LATENCY).run(program)
+    assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
+
+
+async def test_the_round_of_a_small_model_takes_seven_round_trips():
+    async def program(group, number):
+        clock = asyncio.get_running_loop().time
+        model = np.zeros(10_000, np.float32)  # a course would add it by slices
+        async for round in group.rounds(model, 2):
+            began = clock()
+            model += number
+            await round.average()
+        return clock() - began
+
+    seconds = await Hosts(4, latency=LATENCY).run(program)
     assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
 
 

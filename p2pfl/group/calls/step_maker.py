@@ -403,7 +403,7 @@ class StepMaker:
         # The check holds only the aggregator, since a cycle with the session would keep the sum in memory for longer.
         session.check_size = lambda _: self._check_survivors(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
-        is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
+        is_sliced = slicing.is_worth_slicing_a_call(len(step.calls), nbytes)
         if is_sliced:
             session.slicing = self._slicing
         session.finds_outliers = step.call.skips_outliers

@@ -23,10 +23,13 @@ from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["SLICED_FROM", "Slicing", "is_worth_slicing"]
+__all__ = ["SLICED_FROM", "Slicing", "is_worth_slicing", "is_worth_slicing_a_call"]
 
 SLICED_FROM = 1 << 16
 """A sum is added by slices if its leader would otherwise receive so many bytes. They take 50 ms at 10 Mbit/s."""
+_CALL_FACTOR = (
+    4  # at 40 Mbit/s, a leader receives so many times SLICED_FROM, and returns them, in a round trip of 0.1 s
+)
 _COUNTED_SENDERS = 6  # beyond these, the messages of slices grow as fast as the bytes that they save
 _FEW_MEMBERS = 16  # beyond these, a vector has to grow with the members, or its slices would be mostly headers
 # Each slice costs two requests of each member. So a short vector has only enough slices to spread its bytes.
@@ -48,6 +51,15 @@ def is_worth_slicing(members: int, nbytes: int) -> bool:
     senders = min(max(1, members - 1), _COUNTED_SENDERS)
     crowding = max(1.0, members / _FEW_MEMBERS)
     return senders * nbytes >= crowding * SLICED_FROM
+
+
+def is_worth_slicing_a_call(members: int, nbytes: int) -> bool:
+    """The same in a group. It has no confirmations during which slices could move, so they must save a round trip.
+
+    >>> [is_worth_slicing_a_call(8, nbytes) for nbytes in (16_000, 40_000)]
+    [False, True]
+    """
+    return is_worth_slicing(members, nbytes) and (members - 1) * nbytes >= _CALL_FACTOR * SLICED_FROM
 
 
 class Slicing:

@@ -74,7 +74,7 @@ def runs_answer(root: Path, names: Sequence[str]) -> RunsAnswer:
 def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal | None = None) -> RunsAnswer:
     """The answer about these runs. `goal`: how to compare them. Raises LookupError or ConfigError."""
     chosen = {name: folder_named(folders, name) for name in names}
-    results = []
+    results: list[Result] = []
     for name, path in chosen.items():
         results += _read_seeds(path) or [read_result(path, name, may_be_empty=len(chosen) == 1)]
     results = to_compare(results)

@@ -210,7 +210,8 @@ def fit(params, shard, round):
     assert main([*words, "--run", "broken", "--train.function", function, "--code", function]) == 1
     shown = capsys.readouterr().out
     assert "in every round; the last error: MemoryError: broken" in shown
-    assert (tmp_path / "broken" / "report.json").exists()
+    assert main(["report", str(tmp_path / "broken"), "--json"]) == 0
+    assert orjson.loads(capsys.readouterr().out)["ended"] is False
 
 
 def test_a_model_that_gives_a_tuple_is_measured_by_its_loss(tmp_path: Path) -> None:

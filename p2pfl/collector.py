@@ -6,9 +6,8 @@ import atexit
 import gc
 import io
 import sys
-from collections.abc import Iterator
 from functools import partial
-from itertools import chain, compress, starmap, tee
+from itertools import chain, compress, starmap
 from typing import Any
 
 from p2pfl.forks import abandon
@@ -27,15 +26,15 @@ _NOTHING_TO_SAVE = (
 def instances_of(base: type) -> list[Any]:
     """All instances of a class and its subclasses, also garbage, but none that `gc.freeze` has hidden.
 
-    The search is one call without any Python code, so no other thread runs while it holds all objects. A thread that
-    is filling a tuple would fail, since that must have no second reference.
+    The search runs no Python code, so no other thread runs while it holds all objects. A thread that is filling a
+    tuple would fail, since that must have no second reference.
     """
-    return list(_lazy_search(base))
-
-
-def _lazy_search(base: type) -> Iterator[Any]:
-    objects, copies = tee(chain.from_iterable(starmap(gc.get_objects, [()])))
-    return compress(objects, map(partial(type.__subclasscheck__, base), map(type, copies)))
+    objects: list[Any] = []
+    # These three steps are lazy. The last line runs them in one call, and drops the None of the first and of the third.
+    filling = map(objects.extend, starmap(gc.get_objects, [()]))
+    choosing = compress(objects, map(partial(type.__subclasscheck__, base), map(type, objects)))
+    emptying = starmap(objects.clear, [()])
+    return list(chain(filling, choosing, emptying))[1:-1]
 
 
 def collect_less() -> None:

@@ -65,7 +65,7 @@ def test_another_thread_can_fill_a_tuple_during_the_search():
 
     thread = threading.Thread(target=fill)
     thread.start()
-    for _ in range(5):
+    for _ in range(20):
         instances_of(Sought)
     is_done.set()
     thread.join()

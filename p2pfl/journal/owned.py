@@ -50,6 +50,8 @@ def create_owned(path: Path) -> None:
 
 def make_owned_folder(path: Path, *, exist_ok: bool = True) -> None:
     """Create a folder and all its missing parents. Raises OSError."""
+    if exist_ok and path.is_dir():  # as in each round, which need not look at all parents
+        return
     for above in reversed(path.parents):
         if not above.exists():
             above.mkdir(_FOLDER, exist_ok=True)

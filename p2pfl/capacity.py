@@ -67,10 +67,10 @@ def free_ram_bytes() -> int:
 
 
 def peak_ram_bytes() -> int:
-    """The most memory that this process has had so far, on Linux."""
+    """The most memory that this process, or a child of it that has ended, has had so far, on Linux."""
     import resource  # noqa: PLC0415 - only POSIX has it
 
-    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return 1024 * max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
 
 
 def available_cpus() -> int:

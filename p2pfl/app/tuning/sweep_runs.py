@@ -1,5 +1,6 @@
-"""Makes the runs of a sweep: short ones in this process, and long ones side by side in forks of it.
+"""Makes the runs of a sweep: in this process until one has been long, and then side by side in forks of it.
 
+That run has made the imports, and shown how much memory a run needs.
 A fork has the caller's functions, classes and data as they are, so nothing is imported again, and no script runs twice.
 This process prepares each run, since polars would wait forever in a fork. It also repeats a run that has failed in a
 worker, so the caller gets the error itself, with its traceback.
@@ -8,6 +9,7 @@ worker, so the caller gets the error itself, with its traceback.
 from __future__ import annotations
 
 import logging
+import math
 import multiprocessing
 import os
 import sys
@@ -31,6 +33,7 @@ from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.worker import WorkerProcess
 from p2pfl.capacity import available_cpus, free_ram_bytes, peak_ram_bytes
+from p2pfl.errors import require
 from p2pfl.sim.report import Round
 
 __all__ = ["RunPool", "SweepRun", "usable_workers"]
@@ -38,9 +41,6 @@ __all__ = ["RunPool", "SweepRun", "usable_workers"]
 log = logging.getLogger("p2pfl.app")
 
 _LONG_SECONDS = 0.25  # of CPU time; a fork, its page faults and its answer cost about a fifth of that
-_IMPORT_SECONDS = 3.0  # a first round may spend so long on imports, which later runs and forks then have
-_WATCH_SECONDS = 0.2  # between two looks at the free memory
-_SPARE = 0.1  # the share of the free memory that workers leave
 
 
 @dataclass(eq=False)
@@ -103,23 +103,19 @@ def usable_workers(runs: Sequence[SweepRun], wanted: int) -> Iterator[int]:
         yield wanted or available_cpus()
 
 
-class _RunIsLong(Exception):
-    """Ends a run in this process, so that it begins again in a worker."""
-
-
 class RunPool:
     """Gives the outcomes and the notes of runs in their order, while workers are ahead with later ones."""
 
     def __init__(self, runs: Sequence[SweepRun], workers: int, notes: NoteLog, ended: Callable[[Round], None]) -> None:
         """`ended` is called after each round of the earliest unfinished run."""
         self._runs = runs
-        self._wanted = min(workers, len(runs))
+        self._workers = workers  # 1: no further run gets one
         self._notes = notes
         self._ended = ended
-        self._limit = 1  # of workers; 1: no further run gets one
         self._running: dict[SweepRun, tuple[WorkerProcess, Setup]] = {}  # in the order of the runs
         self._ram_before = psutil.Process().memory_info().rss
-        self._spare_ram = _SPARE * free_ram_bytes()
+        self._warm_since = math.inf  # the CPU time after the first round, which spends most of its own on imports
+        self._had_long_run = False
 
     def outcome(self, run: SweepRun) -> Outcome:
         """Wait for the earliest unfinished run. Raises its error."""
@@ -133,97 +129,78 @@ class RunPool:
         self._notes.say(failure_lines(run.outcome), run.name)  # those of a stored run
         return run.outcome
 
-    def close(self) -> None:
-        """Kill all workers."""
-        while self._running:
-            self._kill_latest()
+    def close(self, first: SweepRun | None = None) -> None:
+        """Kill the workers of this run and of all later ones; by default, all."""
+        while self._running and (first is None or first in self._running):
+            _, (worker, _) = self._running.popitem()
+            worker.close()
 
     def _say_notes(self, run: SweepRun) -> None:
         while run.notes:
             self._notes.say(*run.notes.pop(0))
 
     def _run_here(self, run: SweepRun) -> None:
-        """Make a run in this process. The first long one shows how many workers fit, and is then left to them."""
-        setup = run.begin()
-        if run.outcome is not None:
-            return
-        rounds = run.config.course.rounds
-        times = [time.thread_time() + _IMPORT_SECONDS]
-
         def ended(done: Round) -> None:
+            self._warm_since = min(self._warm_since, time.thread_time())
             self._ended(done)
-            times.append(time.thread_time())
-            pace = (times[-1] - times[1]) / (len(times) - 2) if len(times) > 2 else times[1] - times[0]
-            if self._wanted > 1 and pace * rounds > _LONG_SECONDS:
-                self._choose_limit()
-                if self._limit > 1 and 2 * done.round <= rounds and _is_forkable(setup):
-                    raise _RunIsLong
 
-        with suppress(_RunIsLong):
+        setup = run.begin()
+        if run.outcome is None:
+            began = time.thread_time()
             run.end(run.simulate(setup, self._notes, ended))
-
-    def _choose_limit(self) -> None:
-        each = max(1, peak_ram_bytes() - self._ram_before)
-        self._limit = max(1, min(self._wanted, int((free_ram_bytes() - self._spare_ram) / each)))
-        self._wanted = 1  # The choice is made once, or a run that fails in a worker would go back to one.
+            self._had_long_run = time.thread_time() - max(began, self._warm_since) > _LONG_SECONDS
 
     def _start_workers(self) -> None:
         for run in self._runs:
-            if self._limit == 1 or len(self._running) >= self._limit:
-                return
             if run.outcome is None and run not in self._running:
+                if not self._has_room():
+                    return
                 try:
                     self._start(run)
                 except Exception as error:  # noqa: BLE001 - an error of the run is raised again at its turn
-                    self._go_on_alone(run, repr(error))
+                    self._go_on_alone(run, error)
+
+    def _has_room(self) -> bool:
+        if not self._had_long_run or self._workers == 1 or len(self._running) >= self._workers:
+            return False
+        # Each may need as much as the largest run so far, and those under way may not have taken it yet.
+        return (len(self._running) + 1) * (peak_ram_bytes() - self._ram_before) < free_ram_bytes()
 
     def _start(self, run: SweepRun) -> None:
         from p2pfl.compute.fork_safety import unused  # noqa: PLC0415 - loads torch
 
         setup = run.begin()
-        if run.outcome is not None:
-            return
-        if not _is_forkable(setup):
-            self._go_on_alone(run, "it may use a library that would wait forever in a fork")
-            return
-        with unused(()) as held:
-            worker = WorkerProcess(multiprocessing.get_context("fork"), partial(_serve, run, setup, held))
-            self._running[run] = worker, setup
+        if run.outcome is None:
+            require(_is_forkable(setup), "a library would wait forever in a fork")
+            with unused(()) as held:
+                worker = WorkerProcess(multiprocessing.get_context("fork"), partial(_serve, run, setup, held))
+                self._running[run] = worker, setup
 
     def _hear(self, earliest: SweepRun) -> None:
-        """Take in the next messages of the workers, and keep them within the memory."""
-        ready = wait([worker.pipe for worker, _ in self._running.values()], _WATCH_SECONDS)
-        for run, (worker, setup) in [*self._running.items()]:
-            if worker.pipe not in ready or run not in self._running:
-                continue
-            try:
-                (message,) = worker.pipe.recv()
-            except Exception as error:  # noqa: BLE001 - it has died, or has sent an object that cannot be rebuilt
-                self._go_on_alone(run, f"its worker has failed with {error!r}")
-                continue
-            if isinstance(message, Outcome):
-                worker.close()
-                del self._running[run]
-                run.end(with_objects(setup, message))
-            elif not isinstance(message, Round):
-                run.notes.append(message)
-            elif run is earliest:
-                self._say_notes(run)
-                self._ended(message)
-        if len(self._running) > 1 and free_ram_bytes() < self._spare_ram:  # Runs grow, as their clients gain states.
-            self._kill_latest()
-            self._limit = min(self._limit, len(self._running))
+        """Take in the next message of a worker."""
+        ready = wait([worker.pipe for worker, _ in self._running.values()])
+        run = next(run for run, (worker, _) in self._running.items() if worker.pipe in ready)
+        worker, setup = self._running[run]
+        try:
+            (message,) = worker.pipe.recv()
+        except Exception as error:  # noqa: BLE001 - it has ended, or has sent an object that cannot be rebuilt
+            self._go_on_alone(run, error)
+            return
+        if isinstance(message, Outcome):
+            worker.close()
+            del self._running[run]
+            run.end(with_objects(setup, message))
+        elif not isinstance(message, Round):
+            run.notes.append(message)
+        elif run is earliest:
+            self._say_notes(run)
+            self._ended(message)
 
-    def _go_on_alone(self, run: SweepRun, reason: str) -> None:
+    def _go_on_alone(self, run: SweepRun, error: Exception) -> None:
         """Leave this run and all later ones to this process."""
-        log.info("the sweep goes on in one process from %s, because %s", run.name, reason)
-        self._limit = 1
-        while run in self._running:
-            self._kill_latest()
-
-    def _kill_latest(self) -> None:
-        _, (worker, _) = self._running.popitem()
-        worker.close()
+        log.info("the sweep goes on in one process from %s, after %r", run.name, error)
+        self._workers = 1
+        self.close(run)
 
 
 def _is_forkable(setup: Setup) -> bool:

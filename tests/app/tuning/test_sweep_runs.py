@@ -1,7 +1,6 @@
 """A sweep in workers gives what one process gives, and leaves no process behind."""
 
 import asyncio
-import itertools
 import math
 import multiprocessing
 import os
@@ -28,7 +27,7 @@ HERE = os.getpid()
 
 @pytest.fixture(autouse=True)
 def forked(monkeypatch):
-    """The names of the runs that were given to workers. Every run counts as long."""
+    """The names of the runs that were given to workers. The first one counts as long."""
     names, worker = [], sweep_runs.WorkerProcess
     children = set(multiprocessing.active_children())
     monkeypatch.setattr(sweep_runs, "_LONG_SECONDS", -math.inf)
@@ -44,7 +43,7 @@ def forked(monkeypatch):
 
 
 def sweep(algorithms=("fedavg",), **more):
-    usual = {"data": (X, Y), "model": "logistic", "rounds": 2, "seeds": [0, 1]}
+    usual = {"data": (X, Y), "model": "logistic", "rounds": 2, "seeds": [0, 1, 2]}
     return p2pfl.sweep({"topology": {"n": 3}}, algorithms=algorithms, **usual | more)
 
 
@@ -73,7 +72,7 @@ def test_workers_give_the_same_outcomes_notes_and_folders(tmp_path, forked, capl
     for is_stored in (False, True):
         caplog.clear()
         shared = sweep(algorithms, model=Local, folder=tmp_path / "shared")
-        assert len(forked) == 8
+        assert len(forked) == 11
         assert shared.frame().equals(alone.frame())
         assert shared.outcomes["personal"][1].module(1)(X).equal(alone.outcomes["personal"][1].module(1)(X))
         assert is_stored or caplog.messages == notes
@@ -85,7 +84,9 @@ def test_an_error_is_that_of_one_process(function):
     errors = []
     for workers in (1, 3):
         with pytest.raises((ComputeError, ConfigError, ZeroDivisionError)) as raised:
-            sweep({"good": "fedavg", "bad": {"train.function": function}, "later": "fedavg"}, workers=workers)
+            sweep(
+                {"good": "fedavg", "bad": {"train.function": function}, "later": "fedavg"}, seeds=[0], workers=workers
+            )
         error = raised.value
         errors.append((type(error), str(error), error.__notes__, type(error.__cause__), repr(error.finished)))
     assert errors[0] == errors[1]
@@ -124,7 +125,7 @@ def test_a_sweep_can_be_awaited_and_shows_its_progress(forked, capsys, monkeypat
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     assert asyncio.run(cell()).frame().equals(sweep(workers=1).frame())
     assert len(forked) == 2
-    assert "1 of 2 runs are done; round 2 of 2" in capsys.readouterr().err
+    assert "1 of 3 runs are done; round 2 of 2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("obstacle", ["short runs", "memory", "device", "polars"])
@@ -138,18 +139,20 @@ def test_a_sweep_stays_in_its_process(obstacle, forked, monkeypatch):
         monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     else:
         algorithms = {"own": {"train.function": lambda params: (params + pl.Series([1]).sum(), 1, 0.5)}}
-    assert len(sweep(algorithms).frame()) == 4
+    assert len(sweep(algorithms).frame()) == 6
     assert not forked
 
 
-def test_the_latest_worker_gives_way_when_memory_runs_out(forked, monkeypatch):
-    free = itertools.chain([10**12] * 2, itertools.repeat(0))
-    kept = []
-    kill = sweep_runs.RunPool._kill_latest
-    monkeypatch.setattr(sweep_runs, "free_ram_bytes", lambda: next(free))
-    monkeypatch.setattr(sweep_runs.RunPool, "_kill_latest", lambda pool: kept.append(len(pool._running)) or kill(pool))
-    assert len(sweep(seeds=range(3)).frame()) == 6
-    assert forked == ["fedavg, seed 0", "fedavg, seed 1"] and kept == [2]
+@pytest.mark.parametrize(("free_runs", "together"), [(1.5, 1), (2.5, 2)])
+def test_workers_stay_within_the_free_memory(free_runs, together, monkeypatch):
+    counts, hear = [], sweep_runs.RunPool._hear
+    monkeypatch.setattr(sweep_runs, "peak_ram_bytes", lambda: 10**13)
+    monkeypatch.setattr(sweep_runs, "free_ram_bytes", lambda: free_runs * 10**13)
+    monkeypatch.setattr(
+        sweep_runs.RunPool, "_hear", lambda pool, run: counts.append(len(pool._running)) or hear(pool, run)
+    )
+    sweep(seeds=range(4), workers=3)
+    assert max(counts) == together
 
 
 def test_workers_must_be_a_count():

@@ -29,7 +29,7 @@ def empty(*shape: int) -> Tensor:
     """A new float32 tensor with arbitrary content."""
     size = 4 * math.prod(shape)
     if size < LARGE_BYTES:
-        return torch.empty(shape)
+        return torch.empty(shape, dtype=torch.float32)
     return torch.frombuffer(allocate(size), dtype=torch.float32).view(shape)
 
 

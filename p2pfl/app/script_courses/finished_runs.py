@@ -34,6 +34,7 @@ from p2pfl.rounds.finish.events import is_final
 from p2pfl.rounds.secure.all_sites import allowed_nodes
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.text import some
+from p2pfl.wire.memory import release_idle
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -115,6 +116,7 @@ class FinishedRuns:
         self._clock = asyncio.get_running_loop().time
         self._late: dict[Peer, float] = {}  # the sites that are catching up, each with the time of its last question
         self._taken: dict[Peer, set[str]] = {}  # the ids of the runs that they have got
+        self._reading = asyncio.Lock()
 
     # -- who gets an answer ------------------------------------------------------------------------------------------
 
@@ -197,7 +199,13 @@ class FinishedRuns:
             is_in_new_run = self._present is not None and self._present is not home and not self._present.facts.has_left
             return RunEnd(is_known=True, is_abandoned=is_in_new_run and not home.facts.has_left)
         self._note_question(peer)
-        return await asyncio.to_thread(_end_of, home)
+        return await self._read_end(home)
+
+    async def _read_end(self, home: RunHome) -> RunEnd:
+        """In gossip, this reads the whole agreed model, and several sites ask at once."""
+        async with self._reading:
+            release_idle()
+            return await asyncio.to_thread(_end_of, home)
 
     @FetchResults.handler
     async def give_results(self, request: FetchResults, peer: Peer) -> StoredResults:
@@ -223,7 +231,7 @@ class FinishedRuns:
             await wait_while(self._node, lambda: not meeting.is_over, None)
             return await final_model_in(meeting.home)
         home = self._finished_for(peer, request.run)
-        end = await asyncio.to_thread(_end_of, home)
+        end = await self._read_end(home)
         return await final_model_in(home) if end.has_model else ModelGiven(None)
 
     @EndTaken.handler

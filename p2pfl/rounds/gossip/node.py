@@ -14,6 +14,7 @@ from torch import Tensor
 
 from p2pfl.errors import ComputeError, CourseError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.memory import like
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
@@ -110,7 +111,9 @@ def consensus_distance(own: Tensor, heard: Iterable[Tensor]) -> float | None:
     >>> consensus_distance(torch.zeros(2), [torch.tensor([3.0, 4.0]), torch.tensor([0.0, 1.0])])
     3.605551275463989
     """
-    squares = [square for model in heard if math.isfinite(square := float(torch.dist(model, own)) ** 2)]
+    difference = like(own)  # `torch.dist` would take new memory for each, beside the blocks that lie idle
+    every = (float(torch.linalg.vector_norm(torch.sub(model, own, out=difference))) ** 2 for model in heard)
+    squares = [*filter(math.isfinite, every)]
     return math.sqrt(math.fsum(squares) / len(squares)) if squares else None
 
 

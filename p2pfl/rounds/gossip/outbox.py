@@ -13,6 +13,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.credentials.records import Member
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.gossip.node import RoundsDone
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
@@ -54,6 +55,11 @@ class RoundOutbox:
         """Stop repeating the messages of earlier rounds."""
         for kept in self._kept.values():
             kept[:] = [(posted, message) for posted, message in kept if posted >= round]
+
+    def forget_models(self, seat: int, *, before: int) -> None:
+        """Of earlier rounds, repeat to this seat only that they have ended. That frees the memory of their models."""
+        kept = self._kept[seat]
+        kept[:] = [(posted, message) for posted, message in kept if posted >= before or isinstance(message, RoundsDone)]
 
     def is_sending(self, seat: int) -> bool:
         """Whether messages wait for the link to this seat. Raises MessageError if one could not be sent."""

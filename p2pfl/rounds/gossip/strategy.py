@@ -68,6 +68,8 @@ class MixedModel(NamedTuple):
     """The neighbours whose models are in it without being visible."""
     unused: Collection[int] = ()
     """The neighbours in `heard` whose own models are not in it."""
+    distance: float | None = None
+    """The result of `Adapt.distance`, if it was measured before the mixing."""
 
     @property
     def seats(self) -> set[int]:
@@ -286,7 +288,9 @@ class Stepping(Gossiping, ABC):
         self._lone += mixture.members == 1 and bool(expected or self._overlay)
         self.params = await offload(len(shared), self._next_model, before, trained, given, mixture)
         due = self._settings.is_due(self._learner.seat, round)
-        distance = await offload(len(shared), steps.distance, shared, heard) if due else None
+        distance = mixture.distance
+        if due and distance is None:
+            distance = await offload(len(shared), steps.distance, shared, heard)
         metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance, self.personal)
         metrics |= mixture.metrics
         if due and self._settings.is_diagnosed:

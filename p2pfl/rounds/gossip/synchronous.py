@@ -122,7 +122,15 @@ class Mixer(Stepping):
         heard = await self._exchange(node, round, shared)
         if self._script is not None:
             return await self._script_mixture(node, round, shared, heard)
-        return MixedModel(await self._mix(node, round, shared, heard), heard, len(heard) + 1)
+        return await self._mixed(node, round, shared, heard)
+
+    async def _mixed(self, node: Node, round: int, shared: Tensor, heard: dict[int, Tensor]) -> MixedModel:
+        """Mix these models. The distance comes first where it can, since the mixture then reuses its memory."""
+        distance = None
+        is_plain = type(self._steps) is Adapt and not self.parts.halved  # others measure other vectors, or later
+        if is_plain and self._settings.is_due(self._learner.seat, round):
+            distance = await offload(len(shared), self._steps.distance, shared, heard)
+        return MixedModel(await self._mix(node, round, shared, heard), heard, len(heard) + 1, distance=distance)
 
     def _follow(self, lead: Lead) -> None:
         super()._follow(lead)
@@ -399,6 +407,7 @@ class Mixer(Stepping):
     def standing(self, message: RoundsDone, peer: Peer) -> None:
         """A model of these rounds that was not announced again on this link will not come."""
         super().standing(message, peer)
+        self._note_passed(peer, message.round)
         for (round, seat), link in list(self._announced.items()):
             if seat == peer.seat and round <= message.round and link is not peer.active:
                 del self._announced[round, seat]
@@ -408,6 +417,12 @@ class Mixer(Stepping):
         self._announced[message.round, self._neighbor(peer)] = peer.active
         kept = self._kept_rounds
         self._announced = {(round, seat): link for (round, seat), link in self._announced.items() if round in kept}
+        self._note_passed(peer, message.round)
+
+    def _note_passed(self, peer: Peer, round: int) -> None:
+        """A neighbour that speaks of a round has saved all earlier ones, so even its restart needs no model of them."""
+        if self._script is not None:
+            self._script.outbox.forget_models(self._neighbor(peer), before=round)
 
     async def _script_exchange(self, node: Node, script: ScriptNeighbours, round: int, shared: Tensor) -> None:
         """Send our weight and our model, and wait for those of the neighbours."""
@@ -467,7 +482,7 @@ class Mixer(Stepping):
         """Mix the usable models, and name the sites whose training is in the result."""
         heard = await finite_models(node, round, heard)
         if self.row_counts is None:
-            return MixedModel(await self._mix(node, round, shared, heard), heard, len(heard) + 1)
+            return await self._mixed(node, round, shared, heard)
         # Not before now: a round that an early end cancels must not change this site's weight in the final model.
         await self.row_counts.keep(node, self._training.weight)
         if (bridge := self._bridge(round)) is not None:
@@ -480,7 +495,7 @@ class Mixer(Stepping):
             del heard[seat]
         if self._has_bridges:
             heard = {seat: model for seat, model in heard.items() if labels[seat].weight or labels[seat].carried}
-        mixed = await self._mix(node, round, shared, heard)
+        mixed = await self._mixed(node, round, shared, heard)
         bridged = [seat for sender in heard for seat in labels[sender].seats]
         zeros = [seat for seat in heard if not labels[seat].weight]
-        return MixedModel(mixed, heard, len(heard) + 1, hidden=bridged, unused=zeros)
+        return mixed._replace(hidden=bridged, unused=zeros)

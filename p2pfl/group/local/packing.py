@@ -49,10 +49,10 @@ class Packer:
             self._depth -= 1
 
     def _pack(self, value: Any, name: str) -> Any:
-        if (number := _packed_number(value)) is not None:
-            return number
-        if value is None or type(value) in (bool, int, float, str):
+        if _is_kept_by_json(value):
             return value
+        if type(value) in (int, float):
+            return ["int", hex(value)] if type(value) is int else ["float", repr(value)]
         if (access := access_to(value)) is not None:
             return ["code"] if self._is_elsewhere(value) else ["object", self.pack(access.read(), name)]
         if isinstance(value, Mapping):
@@ -61,7 +61,9 @@ class Packer:
             return [type(value).__name__ if type(value) in _MAPPINGS.values() else "dict", items, versions]
         for kind, collection in _COLLECTIONS.items():
             if isinstance(value, collection):
-                children = [self.pack(child, f"{name}[{place}]") for place, child in enumerate(value)]
+                children = list(value)
+                if not all(map(_is_kept_by_json, children)):  # each save has 625 such numbers of Python's generator
+                    children = [self.pack(child, f"{name}[{place}]") for place, child in enumerate(children)]
                 return ["named tuple" if hasattr(value, "_make") else kind, children, getattr(value, "maxlen", None)]
         if (node := jax_node(value)) is not None:
             return ["node", [self.pack(child, f"{name}.{field}") for field, child in node[0]]]
@@ -97,13 +99,12 @@ class Packer:
         return key
 
 
-def _packed_number(value: object) -> list[str] | None:
-    """The form of a number that JSON would not keep; None for any other value."""
-    if type(value) is float and not math.isfinite(value):
-        return ["float", repr(value)]
-    if type(value) is int and abs(value) > _LARGEST_INTEGER:
-        return ["int", hex(value)]
-    return None
+def _is_kept_by_json(value: object) -> bool:
+    if type(value) is int:
+        return abs(value) <= _LARGEST_INTEGER
+    if type(value) is float:
+        return math.isfinite(value)
+    return value is None or type(value) in (bool, str)
 
 
 class Unpacker:

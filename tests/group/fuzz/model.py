@@ -1,6 +1,7 @@
 """A model whose mean shows who is in it. It has four equal parts, one for each fragment of a loop with overlap.
 
-In each part, a member trains only its own entry of the `marks`. A `matrix` is large enough to be quantized, and to
+In each part, a member trains only its own entry of the marks. Those are short fractions, so their name has the word
+"weights": a pooled call would otherwise blur them like accuracies. A `matrix` is large enough to be quantized, and to
 take time on a limited link.
 """
 
@@ -13,7 +14,7 @@ MARKS = 16  # more than any group has members
 def new_model(plan, value):
     model = {}
     for part in range(PARTS):
-        model[f"{part} marks"] = np.full(MARKS, value)
+        model[f"{part} marked weights"] = np.full(MARKS, value)
         if plan.has_matrices:
             model[f"{part} matrix"] = np.full((32, 32), value, np.float32)
     return model
@@ -21,13 +22,13 @@ def new_model(plan, value):
 
 def train(model, member, token):
     for part in range(PARTS):
-        model[f"{part} marks"][member] += token
+        model[f"{part} marked weights"][member] += token
         if f"{part} matrix" in model:
             model[f"{part} matrix"][member] += token
 
 
 def marks_of(model):
-    return np.stack([model[f"{part} marks"] for part in range(PARTS)])
+    return np.stack([model[f"{part} marked weights"] for part in range(PARTS)])
 
 
 def as_lists(model):

@@ -350,8 +350,8 @@ def _check_answering(kind: type[Request[Any]], role: type, name: str) -> None:
 @lru_cache(maxsize=1024)
 def handled_by(role: type) -> tuple[tuple[str, type[Message]], ...]:
     """The names and message types of all handlers of a role's class, including inherited ones."""
-    names = dict.fromkeys(name for cls in reversed(role.__mro__) for name in vars(cls))
-    kinds = ((name, getattr(inspect.getattr_static(role, name), _MARK, None)) for name in names)
+    attributes = {name: value for cls in reversed(role.__mro__) for name, value in vars(cls).items()}
+    kinds = ((name, getattr(value, _MARK, None)) for name, value in attributes.items())
     return tuple((name, kind) for name, kind in kinds if kind is not None)
 
 

@@ -108,9 +108,10 @@ class Roster(Message, reveals=Reveals.NODE):
 def _check(member: Member) -> None:
     grant = member.grant or Grant("", 0)
     where = (member.id, member.run, member.signature, grant.registrar, grant.signature, *member.addresses)
-    if len(member.addresses) > MAX_ADDRESSES or any(len(text) > MAX_CHARACTERS for text in (member.name, *where)):
+    if len(member.addresses) > MAX_ADDRESSES or max(map(len, (member.name, *where))) > MAX_CHARACTERS:
         raise ImpossibleValue("a member's id, name, run, addresses or signatures are too long")
-    if not (member.name.isprintable() and all(text.isprintable() and text.isascii() for text in where)):
+    text = "".join(where)
+    if not (member.name.isprintable() and text.isprintable() and text.isascii()):
         raise ImpossibleValue(
             "a member's id, name, run, addresses or signatures have unprintable or non-ASCII characters"
         )

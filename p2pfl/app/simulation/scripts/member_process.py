@@ -52,10 +52,11 @@ def run_member(descriptor: int) -> NoReturn:
     pipe = Connection(descriptor)
     os.set_inheritable(descriptor, False)
     keep_from_children(pipe)  # or a worker would hide the death of this process
-    plan, sys.argv, sys.path[:], variables = pipe.recv()
+    plan, sys.argv, sys.path[:], variables, is_measured = pipe.recv()
     os.environ.update(variables)
     turns = _MainThread(pipe, plan)
     start = _ProcessStart(plan, turns, turns.network, turns.tell)
+    start.is_measured = is_measured
     SIMULATED.set(start)
     SKIPS_SYNCS.set(True)
     plan.seed_generators()
@@ -136,6 +137,7 @@ class _ProcessStart(ScriptStart):
     """A start of a script that has its process to itself."""
 
     turns: _MainThread
+    is_measured: bool
 
     def forward_warning(self, record: logging.LogRecord) -> bool:
         """A filter that leaves warnings to the simulation, unless the script has set up logging."""
@@ -146,7 +148,8 @@ class _ProcessStart(ScriptStart):
         return False
 
     def measure(self, model_bytes: int) -> None:
-        self.turns.memory = psutil.Process().memory_full_info().uss, model_bytes
+        if self.is_measured:
+            self.turns.memory = psutil.Process().memory_full_info().uss, model_bytes
 
     async def begin_training(self) -> None:
         """Spend a part of its virtual time first, up to a tick of the clock that all members share.

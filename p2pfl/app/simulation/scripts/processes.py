@@ -38,6 +38,7 @@ from p2pfl.errors import CourseError
 __all__ = ["ProcessWorld"]
 
 _FILES_OF_MEMBER = 3  # its pipe, its stdout and its stderr
+_MEASURED_MEMBERS = 4  # the first two decide (see `MemoryNeed`), and a measure reads all pages of a process
 
 
 class ProcessWorld(ScriptWorld):
@@ -57,7 +58,8 @@ class ProcessWorld(ScriptWorld):
     def _start(self, site: SiteRecord, plan: StartPlan) -> asyncio.Future[object]:
         member = self._running[site] = _MemberProcess(site, plan, self._router.attach(site), self._server)
         variables = thread_share(self._parallel) | gpu_share(site.index) | plan.variables
-        member.send((plan, self._script.argv(site.index), self._script.path, variables))
+        is_measured = len(self._running) <= _MEASURED_MEMBERS
+        member.send((plan, self._script.argv(site.index), self._script.path, variables, is_measured))
         return member.life
 
     def _kill(self, site: SiteRecord) -> None:

@@ -105,6 +105,20 @@ def test_a_model_is_mixed_although_its_sender_has_ended_the_round(fault, means, 
     assert held and all(len(mean.seats) == 3 for mean in means.values()) and outcome.virtual_seconds < 30
 
 
+def test_a_sent_model_is_kept_only_until_the_neighbours_are_in_a_later_round(monkeypatch):
+    mix = Mixer._mix
+    kept = set()
+
+    async def looking(mixer, node, round, *vectors):
+        for messages in mixer._script.outbox._kept.values():
+            kept.update(round - posted for posted, message in messages if isinstance(message, Model))
+        return await mix(mixer, node, round, *vectors)
+
+    monkeypatch.setattr(Mixer, "_mix", looking)
+    run(RING, np.ones((2, 3)))
+    assert kept == {0}
+
+
 def test_a_site_that_is_two_rounds_behind_waits_for_no_model_that_is_gone(tmp_path):
     times = {}
 

@@ -32,7 +32,7 @@ def test_all_algorithms_get_the_same_rows_and_first_weights(monkeypatch: pytest.
         return simulate(setup, **options)
 
     monkeypatch.setattr(api, "simulate_setup", watched)
-    sweep(["fedavg", "dpsgd", "hierarchical", "fedbuff", "fedper", "ifca", "local", "pooled"], rounds=1)
+    sweep(["fedavg", "dpsgd", "hierarchical", "fedbuff", "fedper", "ifca", "local", "pooled"], rounds=1, workers=1)
     assert len(seen) == 8
     assert all(each == seen[0] for each in seen)
 

@@ -47,10 +47,12 @@ def collect_less() -> None:
 def _leave_libraries_whole() -> None:
     """Python takes half a second to take torch apart. That is needed only if a finalizer may still save data."""
     objects = gc.get_objects()
-    if any(type(each) is io.FileIO and not each.closed and each.closefd for each in objects):
+    try:
+        kinds = set(map(type, objects))
+    except TypeError:  # a metaclass has made its classes unhashable
         return
-    kinds = {id(kind): kind for kind in map(type, objects)}  # a class may be unhashable
-    if any(map(_may_save, kinds.values())):
+    files = [each for each in objects if type(each) is io.FileIO]
+    if any(map(_may_save, kinds)) or any(each.closefd and not each.closed for each in files):
         return
     # Python empties the modules that outlive its collection, so their native objects and generators are still closed.
     abandon([module for name, module in list(sys.modules.items()) if name == "__main__" or _is_users(module)])

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.simulation.scripts.process_state import is_users_spec
+from p2pfl.app.simulation.scripts.shared_checks import valid_signatures
 from p2pfl.app.terminal.script_file import module_files
 from p2pfl.errors import MessageError
 from p2pfl.wire.fields import check_fields, has_tensors, is_fixed, is_recursive
@@ -81,6 +82,7 @@ def _imports() -> Iterator[_Import]:
 
 def _fill_caches() -> None:
     """Do once what each member would do at its start."""
+    valid_signatures()
     kinds = Message.__subclasses__()
     for kind in kinds:
         kinds += kind.__subclasses__()

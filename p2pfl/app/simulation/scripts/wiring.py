@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from p2pfl.app.simulation.scripts.record import SiteRecord
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
+from p2pfl.app.simulation.scripts.shared_checks import SharingSigner
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.host.launched import coordinator_name
@@ -51,7 +52,7 @@ def count_pings(sender: SiteRecord, seconds: float) -> None:
 
 def signer_of(seed: int, index: int) -> IdentitySigner:
     """The identity that a member has in all its starts."""
-    return IdentitySigner(Identity.from_seed(seeded_bytes(f"{seed}/identity/{index}", 32)))
+    return SharingSigner(Identity.from_seed(seeded_bytes(f"{seed}/identity/{index}", 32)))
 
 
 def new_node(network: MemoryNetwork, signer: IdentitySigner, name: str, peers: Sequence[str] = ()) -> Node:

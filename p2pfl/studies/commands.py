@@ -10,7 +10,6 @@ from typing import Literal
 import msgspec
 
 from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.config import written_tables
 from p2pfl.app.course.model_inputs import INPUTS
 from p2pfl.app.runs.method_results import print_result, result_entries, result_files
 from p2pfl.app.runs.summaries import Result
@@ -21,10 +20,7 @@ from p2pfl.app.terminal.parser import parse, values_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, StudyView, local_time
 from p2pfl.studies.jobs.script_request import SCRIPT
-from p2pfl.studies.scripts.served_script import project_of
 from p2pfl.studies.sites.control import SiteClient
-from p2pfl.studies.sites.site_file import read_site_file
-from p2pfl.studies.training.script_project import ProjectReader
 from p2pfl.text import one_line
 
 __all__ = ["jobs_command", "publish_command", "sites_command", "submit_command"]
@@ -112,6 +108,10 @@ def sites_command(arguments: list[str]) -> int:
 
 def _list_files(options: SitesOptions) -> None:
     """Print lines as `sha256sum` does. They come from the disk, so the names of a site's files never travel."""
+    from p2pfl.studies.scripts.served_script import project_of  # noqa: PLC0415 - loads a whole node
+    from p2pfl.studies.sites.site_file import read_site_file  # noqa: PLC0415 - the same
+    from p2pfl.studies.training.script_project import ProjectReader  # noqa: PLC0415 - the same
+
     scripts = read_site_file(options.folder).scripts
     name = options.files.removesuffix(".py")
     if name not in scripts:
@@ -183,6 +183,8 @@ def _submitted(service: SiteClient, options: SubmitOptions, words: list[str]) ->
         require(not has_course, "--script takes no course, --data or --study; put the script's arguments after --")
         return service.submit_script(options.script, words, seconds, at=options.at)
     require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them, or a --script")
+    from p2pfl.app.course.config import written_tables  # noqa: PLC0415 - only a course needs all its settings
+
     tables = written_tables(options.course)
     return service.submit(tables, options.data, seconds, at=options.at, study=options.study)
 

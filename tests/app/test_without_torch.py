@@ -254,3 +254,10 @@ def test_torch_gets_one_thread_if_it_is_loaded_later(tmp_path: Path, monkeypatch
         "print('torch' in sys.modules); import torch; print(torch.get_num_threads())"
     )
     assert python(tmp_path, program).split() == ["False", "1"]
+
+
+@pytest.mark.parametrize("module", ["commands", "runners.script_child"])
+def test_a_sites_commands_and_a_scripts_job_load_nothing_for_tables_and_courses(tmp_path: Path, module: str) -> None:
+    loaded = python(tmp_path, f"import sys, p2pfl.studies.{module}; print(*sys.modules)").split()
+    assert f"p2pfl.studies.{module}" in loaded
+    assert not {"polars", "torch", "p2pfl.studies.consent.review"} & set(loaded)

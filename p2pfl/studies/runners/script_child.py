@@ -27,8 +27,8 @@ from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
 from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
 from p2pfl.studies.scripts.run_warnings import WarningLog
-from p2pfl.studies.scripts.served_script import EDITED
 from p2pfl.studies.training.plan import (
+    EDITED,
     FINISHED,
     LOG,
     OUTCOME,

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkError, PeerUnreachable, RemoteError
@@ -25,12 +25,14 @@ from p2pfl.link.web.websocket import Accept, WebSocketTransport
 from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.sites.control import socket_address
 from p2pfl.studies.training.plan import CHILD
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
+
+if TYPE_CHECKING:
+    from p2pfl.studies.jobs.runner import SiteJob
 
 __all__ = ["CHILD", "ChildTransport", "LinkCarrier", "seat_address"]
 

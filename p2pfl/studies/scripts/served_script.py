@@ -23,14 +23,13 @@ from p2pfl.studies.scripts.job_policy import JobPolicy, stricter_policy
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
+from p2pfl.studies.training.plan import EDITED
 from p2pfl.studies.training.script_project import JOB_MARK, ProjectReader, ScriptProject, digest_of_file, locate_module
 from p2pfl.sums.minimums import ALL_SITES
 from p2pfl.sums.thresholds import plan
 from p2pfl.text import shell_word
 
-__all__ = ["EDITED", "ScriptReview", "ServedScript", "project_of"]
-
-EDITED = "its script has been edited since the job was submitted; submit again"
+__all__ = ["ScriptReview", "ServedScript", "project_of"]
 
 
 def project_of(rules: ScriptRules, folder: Path) -> ScriptProject:

@@ -48,10 +48,11 @@ from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.table_jobs import NeedsRareCells, NoResult
 from p2pfl.studies.runners.training_links import CHILD
 from p2pfl.studies.scripts.continuation import review_continuation
-from p2pfl.studies.scripts.served_script import EDITED, ScriptReview, ServedScript
+from p2pfl.studies.scripts.served_script import ScriptReview, ServedScript
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.sites.federation import Federation
+from p2pfl.studies.training.plan import EDITED
 from p2pfl.studies.training.process_group import TrainingStopped
 
 __all__ = ["JobFlow", "SiteParts"]

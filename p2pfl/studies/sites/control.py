@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -18,8 +18,10 @@ from p2pfl.app.runs.fetched_scripts import ScriptOrigin, fetched_runs, fetched_s
 from p2pfl.errors import ConfigError, CourseError, require_posix
 from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PooledRound, PublishedData, SiteView
 from p2pfl.studies.jobs.script_request import SCRIPT
-from p2pfl.studies.sites.proposing import StudyScope
 from p2pfl.text import one_line
+
+if TYPE_CHECKING:
+    from p2pfl.studies.sites.proposing import StudyScope
 
 __all__ = ["SiteClient", "socket_address"]
 

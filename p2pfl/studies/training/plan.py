@@ -10,8 +10,8 @@ from p2pfl.data.specs import OwnExport
 from p2pfl.studies.training.script_project import ScriptProject
 
 __all__ = [
-    "AGREED", "CHILD", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "REMOVED", "RUN",
-    "UNPRUNED", "WARNINGS", "ScriptPlan", "TrainingOutcome", "TrainingPlan",
+    "AGREED", "CHILD", "EDITED", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "REMOVED",
+    "RUN", "UNPRUNED", "WARNINGS", "ScriptPlan", "TrainingOutcome", "TrainingPlan",
 ]  # fmt: skip
 
 CHILD = "child"
@@ -24,6 +24,7 @@ REMOVED = "removed"  # exists once the site's user has removed the job's run
 WARNINGS = "child/warnings.json"
 FINISHED = "child/finished"  # the number of groups that a script can end without the other sites
 RELEASED = "child/released"  # the number of those that all sites can
+EDITED = "its script has been edited since the job was submitted; submit again"
 
 
 class TrainingPlan(Struct, frozen=True):

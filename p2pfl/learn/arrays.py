@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Self
 
 import numpy as np
@@ -21,7 +22,7 @@ Laid = tuple[tuple[str, tuple[int, ...], tuple[int, ...]], ...]
 """Name, shape and strides (in elements) of the arrays that follow each other in a vector, as in Layout.schema."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ArrayLayout:
     """The layout of named arrays in one flat float32 vector."""
 
@@ -44,7 +45,7 @@ class ArrayLayout:
         """
         return cls(tuple((name, shape, _strides(shape, range(len(shape)))) for name, shape in shapes.items()))
 
-    @property
+    @cached_property
     def numel(self) -> int:
         """Number of elements in the vector."""
         return sum(math.prod(shape) for _, shape, _ in self.entries)
@@ -56,11 +57,15 @@ class ArrayLayout:
 
     def views(self, flat: Floats) -> dict[str, Floats]:
         """The arrays by name, as views: writing to one writes to `flat`, of shape (numel,)."""
-        found, at = {}, 0
+        return {name: flat[place].reshape(sizes).transpose(axes) for name, place, sizes, axes in self._pieces}
+
+    @cached_property
+    def _pieces(self) -> list[tuple[str, slice, list[int], list[int]]]:
+        """Each array's name, its place, its shape in the order of memory, and the axes that restore its own order."""
+        found, at = [], 0
         for name, shape, stride in self.entries:
             order, size = _order(stride), math.prod(shape)
-            piece = flat[at : at + size].reshape([shape[axis] for axis in order])
-            found[name] = piece.transpose(np.argsort(order))
+            found.append((name, slice(at, at + size), [shape[axis] for axis in order], np.argsort(order).tolist()))
             at += size
         return found
 

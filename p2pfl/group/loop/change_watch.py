@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from p2pfl.sums.vectors import Vector
 __all__ = ["ChangeWatch", "ModelEdit"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
+_COPIED_BYTES = 1 << 14  # up to which copying a leaf costs less than the calls of numpy
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
 _WHOLE = "the model"  # stands for the name of a tensor, if the tensors themselves are others
 _BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
@@ -94,14 +96,15 @@ class ChangeWatch:
     def _changed(self, form: FlatTree[Any], content: TreeBytes) -> list[str]:
         try:
             tree = self._model.shared()
-            if any(map(_is_donated, walk(tree)[0])):
+            if "jax" in sys.modules and any(map(_is_donated, walk(tree)[0])):
                 return [_WHOLE]
             leaves, present = FlatTree.form_of(tree)
         except UserError:  # the next mean says what is wrong with it
             return []
         if present.layout.leaves != form.layout.leaves:
             return [_WHOLE]
-        changed = {at for at, leaf in enumerate(leaves) if not _has_bytes(leaf, form.layout.entries(content, at))}
+        loaded = (entries for _, entries in form.layout.views(content))
+        changed = {at for at, is_same in enumerate(map(_has_bytes, leaves, loaded)) if not is_same}
         if not changed:
             self._found = content, tree
             return []
@@ -116,6 +119,8 @@ def _is_donated(named: tuple[str, Any]) -> bool:
 
 
 def _has_bytes(leaf: TreeLeaf, entries: Vector) -> bool:
+    if entries.nbytes <= _COPIED_BYTES:
+        return leaf.raw().tobytes() == entries.tobytes()
     bits = _UNSIGNED[entries.itemsize]  # NaN is then equal to itself
     present = leaf.raw().view(bits)
     expected = entries.view(bits)

@@ -86,6 +86,18 @@ class TreeLayout:
         return [np.dtype(_STORAGE[leaf.dtype]) for leaf in self.leaves]
 
     @cached_property
+    def shared_type(self) -> DType | None:
+        """The type of all leaves, if they have the same."""
+        types = {leaf.dtype for leaf in self.leaves}
+        return types.pop() if len(types) == 1 else None
+
+    @cached_property
+    def _entry_places(self) -> list[slice]:
+        """`_places` in entries of the `shared_type`."""
+        size = self._types[0].itemsize
+        return [slice(place.start // size, place.stop // size) for place in self._places]
+
+    @cached_property
     def numel(self) -> int:
         """The entries of all leaves."""
         return sum(math.prod(leaf.shape) for leaf in self.leaves)
@@ -132,6 +144,9 @@ class TreeLayout:
 
     def views(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         """Each leaf with its entries, as they are stored; see `values_of`."""
+        if self.shared_type is not None and isinstance(content, np.ndarray):  # one conversion serves all leaves
+            entries = content[: self.nbytes].view(self._types[0])
+            return zip(self.leaves, (entries[place] for place in self._entry_places), strict=True)
         return ((leaf, self.entries(content, number)) for number, leaf in enumerate(self.leaves))
 
     def entries(self, content: TreeBytes, number: int) -> Vector:

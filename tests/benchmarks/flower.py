@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_PROJECT = """
+PROJECT = """
 [project]
 name = "digits"
 [tool.flwr.app.components]
@@ -60,7 +60,7 @@ def measure(arguments: list[str], nodes: int, rounds: int) -> tuple[float, float
     """The median seconds of a round, the seconds of the whole process, and the final model."""
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder)
-        (home / "pyproject.toml").write_text(_PROJECT)
+        (home / "pyproject.toml").write_text(PROJECT)
         environment = offline_environment(home) | {"BENCHMARK": json.dumps({"nodes": nodes, "rounds": rounds})}
         began = time.perf_counter()
         ended = subprocess.run(

@@ -10,7 +10,9 @@ import importlib
 import pkgutil
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from fnmatch import fnmatchcase
+from itertools import groupby
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory, mkdtemp
@@ -28,13 +30,12 @@ def all_rows() -> list[Row]:
 
 def measured(rows: Sequence[Row], runs: int) -> Iterator[tuple[Row, list[tuple[float, float]]]]:
     """Each row with the figures of its runs, as soon as they are known."""
-    prepared: dict[object, Path] = {}
-    with TemporaryDirectory() as top:
-        for row in rows:
-            if row.prepare and row.prepare not in prepared:
-                prepared[row.prepare] = Path(mkdtemp(dir=top))
-                row.prepare(prepared[row.prepare])
-            yield row, [row.measure(prepared.get(row.prepare) or Path(mkdtemp(dir=top))) for _ in range(runs)]
+    for prepare, adjacent in groupby(rows, lambda row: row.prepare):
+        with TemporaryDirectory() as top, ExitStack() as stack:
+            if prepare and isinstance(lasting := prepare(Path(top)), AbstractContextManager):
+                stack.enter_context(lasting)
+            for row in adjacent:
+                yield row, [row.measure(Path(top if prepare else mkdtemp(dir=top))) for _ in range(runs)]
 
 
 def compare(rows: Sequence[Row], runs: int) -> list[str]:

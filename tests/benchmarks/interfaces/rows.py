@@ -27,7 +27,10 @@ class Row:
     """The largest ratio of the two figures that passes."""
     unit: str = "CPU s"
     prepare: Callable[[Path], object] | None = None
-    """Fills a folder once, for all runs of all rows that name this function. Without it, each run gets an empty one."""
+    """Fills a folder once, for all runs of the adjacent rows that name it. Without it, each run gets an empty folder.
+
+    It may return a context manager, which then lasts as long as these rows.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ def environment(variables: Mapping[str, str] | None = None) -> dict[str, str]:
 def python(folder: Path, *arguments: object, variables: Mapping[str, str] | None = None) -> Finished:
     """Run a new Python in `folder`. Raises RuntimeError if it fails."""
     command = [sys.executable, *map(str, arguments)]
-    cpu_before = _children_seconds()
+    cpu_before = children_seconds()
     began = time.monotonic()
     done = subprocess.run(command, cwd=folder, env=environment(variables), capture_output=True, text=True, check=False)
     wall_seconds = time.monotonic() - began
@@ -58,7 +61,7 @@ def python(folder: Path, *arguments: object, variables: Mapping[str, str] | None
         raise RuntimeError(
             f"{command} has the exit code {done.returncode}:\n{done.stdout[-1000:]}{done.stderr[-3000:]}"
         )
-    return Finished(_children_seconds() - cpu_before, wall_seconds, done.stdout)
+    return Finished(children_seconds() - cpu_before, wall_seconds, done.stdout)
 
 
 def p2pfl(folder: Path, *arguments: object, variables: Mapping[str, str] | None = None) -> Finished:
@@ -66,6 +69,7 @@ def p2pfl(folder: Path, *arguments: object, variables: Mapping[str, str] | None 
     return python(folder, "-m", "p2pfl", *arguments, variables=variables)
 
 
-def _children_seconds() -> float:
+def children_seconds() -> float:
+    """The CPU time of all child processes that have ended so far."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime

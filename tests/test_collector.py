@@ -63,12 +63,14 @@ def test_another_thread_can_fill_a_tuple_during_the_search():
         except SystemError as error:
             errors.append(error)
 
+    ballast = [[] for _ in range(300_000)]  # or a search would end before the other thread gets its turn
     thread = threading.Thread(target=fill)
     thread.start()
-    for _ in range(20):
+    for _ in range(5):
         instances_of(Sought)
     is_done.set()
     thread.join()
+    del ballast
     assert not errors
 
 

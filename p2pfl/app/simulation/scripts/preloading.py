@@ -83,7 +83,7 @@ def _imports() -> Iterator[_Import]:
 def _fill_caches() -> None:
     """Do once what each member would do at its start."""
     valid_signatures()
-    kinds = Message.__subclasses__()
+    kinds: list[Any] = Message.__subclasses__()
     for kind in kinds:
         kinds += kind.__subclasses__()
         for examine in (check_fields, has_tensors, is_fixed, is_recursive):

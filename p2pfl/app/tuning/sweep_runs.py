@@ -113,7 +113,7 @@ class RunPool:
         self._notes = notes
         self._ended = ended
         self._running: dict[SweepRun, tuple[WorkerProcess, Setup]] = {}  # in the order of the runs
-        self._ram_before = psutil.Process().memory_info().rss
+        self._ram_before: int = psutil.Process().memory_info().rss
         self._warm_since = math.inf  # the CPU time after the first round, which spends most of its own on imports
         self._had_long_run = False
 

@@ -69,6 +69,9 @@ class CourseVector:
 
     def check_update(self, content: TreeBytes) -> None:
         """Raises InvalidTree."""
+        is_one_array = isinstance(content, np.ndarray) and self._tree.shared_type == "f32" and not self._constants
+        if is_one_array and _fits(self._tree.leaves[0], np.asarray(content).view("<f4")):  # the gaps are zero
+            return
         for leaf, entries in self._tree.views(content):
             constant = self._constants.get(leaf.name)
             if not (_fits(leaf, entries) if constant is None else np.array_equal(entries, constant)):

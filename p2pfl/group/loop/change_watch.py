@@ -18,7 +18,6 @@ from p2pfl.sums.vectors import Vector
 __all__ = ["ChangeWatch", "ModelEdit"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
-_COPIED_BYTES = 1 << 14  # up to which copying a leaf costs less than the calls of numpy
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
 _WHOLE = "the model"  # stands for the name of a tensor, if the tensors themselves are others
 _BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
@@ -119,8 +118,6 @@ def _is_donated(named: tuple[str, Any]) -> bool:
 
 
 def _has_bytes(leaf: TreeLeaf, entries: Vector) -> bool:
-    if entries.nbytes <= _COPIED_BYTES:
-        return leaf.raw().tobytes() == entries.tobytes()
     bits = _UNSIGNED[entries.itemsize]  # NaN is then equal to itself
     present = leaf.raw().view(bits)
     expected = entries.view(bits)

@@ -5,17 +5,14 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from operator import itemgetter
 from typing import Any
 
 from p2pfl.errors import InvalidTree, UserError
-from p2pfl.wire.arrays import is_torch
 
 __all__ = ["Rebuild", "check_depth", "is_jax_key", "jax_node", "walk"]
 
 _ROOT = "the value"  # the name of a tree that is a single leaf
 _DEEPEST = 100  # levels; a walk takes three frames for each, and Python's stack has 1,000
-_CONTAINERS = (Mapping, list, tuple)
 
 Rebuild = Callable[[Sequence[Any]], Any]
 """Makes a tree, or a part of it, from all leaves. It holds no reference to the first ones."""
@@ -32,15 +29,13 @@ def check_depth(tree: Any, name: str, error: type[UserError] = InvalidTree, dept
     """Raise `error` for containers that no walk would get through. `depth`: the levels above this tree."""
     if depth > _DEEPEST:
         raise error(f"{name} contains itself, or has over {_DEEPEST} levels; take that reference out, or flatten it")
-    if isinstance(tree, _CONTAINERS):
+    if isinstance(tree, Mapping | list | tuple):
         for child in tree.values() if isinstance(tree, Mapping) else tree:
             check_depth(child, name, error, depth + 1)
 
 
 def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:
     """Append the leaves of a part of a tree. `in_node`: whether it lies within a node of JAX that is no mapping."""
-    if is_torch(part):  # the usual leaf, which needs none of the checks below
-        return _append(path, part, leaves)
     if part is None or is_jax_key(part):  # a mean of keys makes no sense, so each member keeps its own
         return lambda _: part
     if (node := jax_node(part)) is not None:
@@ -57,12 +52,8 @@ def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool)
     if in_node and (kind := type(part)) in (int, float):  # `jit` makes it an array, as the step of Flax's TrainState
         leaves.append((path, sys.modules["jax"].dtypes.canonicalize_dtype(kind).type(part)))
         return lambda values: kind(values[number])
-    return _append(path, part, leaves)
-
-
-def _append(path: str, leaf: Any, leaves: list[tuple[str, Any]]) -> Rebuild:
-    leaves.append((path or _ROOT, leaf))
-    return itemgetter(len(leaves) - 1)
+    leaves.append((path or _ROOT, part))
+    return lambda values: values[number]
 
 
 def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:

@@ -104,6 +104,11 @@ class _Federation:
 
         return measure
 
+    def remove(self, folder: Path) -> tuple[float, float]:
+        figures = self.command("remove south", "south")(folder)
+        p2pfl(folder / "east", "remove", "south", "--undo")
+        return figures
+
     def _restart(self, name: str) -> None:
         sites = self.sites
         sites.kill(name)
@@ -125,9 +130,12 @@ def _rows(size: str, sites: _Federation, targets: dict[str, float]) -> list[Row]
         "publish": (sites.command("publish heart", "heart"), "a bare Python"),
         "invite": (sites.command("invite --name site-{}", "p2pfl"), "a bare Python"),
         "invite-list": (sites.command("invite --list", "south"), "a bare Python"),
+        "remove": (sites.remove, "a bare Python"),
     }
     return [Row(f"{name}-{size}", *measures[name], target, prepare=sites.running) for name, target in targets.items()]
 
 
-_ALL = dict.fromkeys(["serve", "question", "submit", "sites", "jobs", "publish", "invite", "invite-list"], 99)
-ROWS = [*_rows("small", _Federation(300, 5), _ALL), *_rows("large", _Federation(100_000, 100), _ALL)]
+_SMALL = {"serve": 3.5, "question": 5, "submit": 2, "sites": 11, "jobs": 11, "publish": 11}
+_OF_MEMBERS = {"invite": 11, "invite-list": 13, "remove": 13}  # the size of the data does not matter
+_LARGE = {"serve": 3.5, "question": 11, "submit": 2, "publish": 11}
+ROWS = [*_rows("small", _Federation(300, 5), _SMALL | _OF_MEMBERS), *_rows("large", _Federation(100_000, 30), _LARGE)]

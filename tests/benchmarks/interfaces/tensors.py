@@ -29,6 +29,7 @@ with p2pfl.Group(run="tensors") as group:
 assert torch.allclose(torch.stack(parameters), first + 11 * 0.2 * step, atol=1e-3)
 """
 _TOPOLOGIES = {"peers": (), "star": ("--topology.family", "star"), "ring": ("--topology.family", "ring", "--unmasked")}
+_TARGETS = {"peers": 4.5, "star": 5.5, "ring": 5.5}
 
 
 def _seconds(folder: Path, topology: str, count: int) -> float:
@@ -43,4 +44,4 @@ def _measure(topology: str, folder: Path) -> tuple[float, float]:
     return _seconds(folder, topology, 1000), _seconds(folder, topology, 1)
 
 
-ROWS = [Row(f"tensors-{name}", partial(_measure, name), "one tensor", 99) for name in _TOPOLOGIES]
+ROWS = [Row(f"tensors-{name}", partial(_measure, name), "one tensor", _TARGETS[name]) for name in _TOPOLOGIES]

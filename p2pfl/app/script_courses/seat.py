@@ -379,7 +379,9 @@ class ScriptSeat:
                 self.steering.patience = self.meeting.patience
                 self.node.notify_change()
             if self.steering.seats is not None:
-                self.process.board.tracker.facts.follow_sites(self.meeting.roll.in_rounds())
+                # All sites leave a loop that has an end, so only an endless one forgets those that have left.
+                seats = self.meeting.roll.in_rounds() if self.home.facts.is_endless else self.course.sites
+                self.process.board.tracker.facts.follow_sites(seats)
             await self.node.change()  # `ScriptMeeting.end_after` and `hear_patience` make the changes that matter here.
 
     async def _before_round(self, round: int) -> None:

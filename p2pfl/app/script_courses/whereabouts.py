@@ -155,10 +155,13 @@ class Whereabouts:
         return [seat for seat, heard in self.last.items() if heard.told.place.half == place.half]
 
     def expected(self, place: ScriptPlace) -> tuple[int, ...]:
-        """Those of the `company` that a result should have. A site that retires leaves its loop before it stops."""
+        """Those of the `company` that a result should have. The sites warn of the others, as peers do."""
+        facts = self._meeting.home.facts
         roll = self._meeting.roll
-        leaving = (seat for seat, each in self.present.items() if each.told.exit and roll.may_retire(each.peer))
-        excused = roll.outside.union(leaving if place.is_in_round else ())
+        excused = set(facts.outside)
+        if facts.has_no_count:  # Its sites are meant to retire, and each leaves its loop before it stops.
+            leaving = (seat for seat, each in self.present.items() if each.told.exit and roll.may_retire(each.peer))
+            excused.update(roll.outside, leaving if place.is_in_round else ())
         return tuple(seat for seat in self.company(place) if seat not in excused)
 
     def may_grow(self, place: ScriptPlace, opened: float) -> bool:

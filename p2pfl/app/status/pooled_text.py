@@ -43,9 +43,13 @@ def bars(curve: PooledCurve) -> str:
 
     >>> bars(PooledCurve("loss", [PooledPoint(n, value) for n, value in enumerate((8, 1, 4.5))]))
     '█▁▅'
+    >>> bars(PooledCurve("constant", [PooledPoint(0, 130.4), PooledPoint(1, 130.40000000000006)]))
+    '▁▁'
     """
     values = [point.value for point in curve.points]
     low, high = min(values), max(values)
+    if number(low) == number(high):  # the rounding of a constant is no trend
+        values = [low] * len(values)
     stretch = -(-len(values) // _MOST_BARS)
     shares = ((max(values[at : at + stretch]) - low) / (high - low or 1) for at in range(0, len(values), stretch))
     return "".join(_BARS[round(share * (len(_BARS) - 1))] for share in shares)

@@ -163,7 +163,8 @@ async def test_a_loop_with_a_count_ends_for_a_newcomer_and_does_not_wait_for_a_r
         *_, one, two, three = [await task for task in star.tasks.values()]
         assert np.array_equal(one, two) and np.array_equal(two, three)
         assert now() < star.means[5][0] + 10
-        assert all("not every site was counted" in each for each in warnings_in(caplog))
+        # As among peers, a loop with a count says whom its results lack.
+        assert all("not every site was counted" in each or "lacks" in each for each in warnings_in(caplog))
 
 
 @pytest.mark.costly

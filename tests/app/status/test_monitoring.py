@@ -284,3 +284,30 @@ def test_a_suggested_command_takes_a_path_with_spaces_as_one_word(tmp_path):
     with pytest.raises(p2pfl.errors.IdentityError, match="network_key") as refusal:
         asyncio.run(p2pfl.Group(peers=["127.0.0.1:0"], network_key=key).__aenter__())
     assert shlex.split(str(refusal.value).split("`")[1]) == ["p2pfl", "key", str(key)]
+
+
+@everywhere
+def test_a_site_reports_how_long_its_rounds_take(topology, tmp_path, monkeypatch):
+    sites = Sites(topology, tmp_path, monkeypatch)
+
+    async def watch():
+        await asyncio.sleep(4.5 * ROUND_SECONDS)
+        return sites.samples("west")
+
+    samples = sites.run(watch)
+    seconds = samples["p2pfl_round_duration_seconds_sum",] / samples["p2pfl_round_duration_seconds_count",]
+    assert seconds == pytest.approx(ROUND_SECONDS, rel=0.3)
+
+
+@pytest.mark.parametrize(("count", "shown"), [(1000, 4), (None, 3)])
+def test_a_server_forgets_a_site_that_has_left_only_in_an_endless_loop(count, shown, tmp_path, monkeypatch):
+    sites = Sites("star", tmp_path, monkeypatch, may_be_left_out=True)
+    sites.count = count
+
+    async def watch():
+        await asyncio.sleep(1.5 * ROUND_SECONDS)
+        sites.tasks["west"].cancel()
+        await asyncio.sleep(2 * ROUND_SECONDS)
+        return sites.monitors["hub"][1].status()
+
+    assert sites.run(watch).about.startswith(f"{shown} nodes train")

@@ -13,7 +13,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.commands.view import _stored_routes
 from p2pfl.rounds.stopping import Goal
 from tests.app.status.browser import Browser, serving
-from tests.app.status.test_methods import GOOD, POOR, Output, write_method
+from tests.app.status.test_methods import GOOD, POOR, Output, true_mean, write_method
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfl.app.commands.main import run
+from p2pfl.cli.main import run
 
 if __name__ == "__main__":
     run()

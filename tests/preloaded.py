@@ -30,14 +30,14 @@ import pytest
 
 LIBRARIES = ("numpy.random", "torch", "torch._dynamo", "safetensors.torch", "aiohttp.web")
 NODE = (
-    "p2pfl.app.commands.node", "p2pfl.app.host.model_run", "p2pfl.algorithms.gossip.dpsgd",
+    "p2pfl.cli.node", "p2pfl.course.hosting.model_run", "p2pfl.algorithms.gossip.dpsgd",
     "p2pfl.algorithms.server.fedavg", "p2pfl.rounds.assembly.summing", "p2pfl.rounds.election.finishing",
     "p2pfl.rounds.election.local_meter", "numpy.ma", "uvloop",
 )  # fmt: skip
 """Further libraries for a test that starts many hosts of this version, and is not about what they import."""
-STARTERS = ("p2pfl.app.tuning.worker", "p2pfl.app.commands.fuzz")
+STARTERS = ("p2pfl.course.tuning.worker", "p2pfl.cli.fuzz")
 """The modules that start workers through multiprocessing."""
-_WORKER = (*STARTERS, "p2pfl.compute.forked", "p2pfl.app.course.building.horizontal", "p2pfl.algorithms.server.fedavg")
+_WORKER = (*STARTERS, "p2pfl.compute.forked", "p2pfl.course.building.horizontal", "p2pfl.algorithms.server.fedavg")
 _READ_AT_START = ("PYTHON", "OMP_", "MKL_", "LC_", "LANG", "LD_")  # beginnings of the names of variables
 _READ_BY_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED")
 _PR_SET_CHILD_SUBREAPER = 36

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.capacity import available_cpus
 from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
 from p2pfl.compute.inline import ListCompute
@@ -22,6 +21,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.modules.internals import internal
+from p2pfl.system.capacity import available_cpus
 
 __all__ = ["Processes", "available_cpus"]
 

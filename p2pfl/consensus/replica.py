@@ -39,9 +39,9 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.waiting import waiting_for_others
-from p2pfl.offload import offload
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.vectors import hash_of
+from p2pfl.system.offload import offload
 from p2pfl.wire.memory import owned
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -9,9 +9,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfl.atomic import locked, whole_file
 from p2pfl.errors import IdentityError
-from p2pfl.forks import forks_delayed, keep_from_children
+from p2pfl.system.atomic import locked, whole_file
+from p2pfl.system.forks import forks_delayed, keep_from_children
 from p2pfl.text import shell_word
 
 __all__ = ["open_to_lock", "read_secret", "try_to_lock", "write_secret"]
@@ -31,17 +31,17 @@ def read_secret(path: Path, what: str) -> bytes:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())  # of the open file, so that the same file is checked and read
             if not stat.S_ISREG(status.st_mode):
-                raise IdentityError(f"{what}: {path} is not a file; give the path of a key file")
+                raise IdentityError(f"{what}: {path} is not a file", remedy="give the path of a key file")
             mounted = status.st_uid == 0 and not status.st_mode & 0o337
             if POSIX and status.st_mode & 0o077 and not mounted:
-                raise IdentityError(f"{what}: {path} is accessible to other users; {_way_to_protect(path)}")
+                raise IdentityError(f"{what}: {path} is accessible to other users", remedy=_way_to_protect(path))
             data = file.read(MAX_BYTES + 1)
     except OSError as error:
         raise IdentityError(
-            f"{what}: {path} cannot be read ({error.strerror}); check the path and its owner"
+            f"{what}: {path} cannot be read ({error.strerror})", remedy="check the path and its owner"
         ) from error
     if len(data) > MAX_BYTES:
-        raise IdentityError(f"{what}: {path} is too large for a key file; check the path")
+        raise IdentityError(f"{what}: {path} is too large for a key file", remedy="check the path")
     return data
 
 
@@ -101,4 +101,6 @@ def write_secret(path: Path, data: bytes, what: str, *, replace: bool = False) -
     except OSError as error:
         if isinstance(error, FileExistsError) and os.path.lexists(path):
             raise IdentityError(f"{what}: {path} exists already; move it away first, or choose another path") from error
-        raise IdentityError(f"{what}: {path} cannot be written ({error.strerror}); choose another path") from error
+        raise IdentityError(
+            f"{what}: {path} cannot be written ({error.strerror})", remedy="choose another path"
+        ) from error

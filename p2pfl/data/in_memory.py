@@ -193,14 +193,14 @@ def _names(given: Mapping[str, Any], *keys: str) -> tuple[str, ...]:
 
 
 def _of_frames(name: str, frames: Sequence[Any], spec: DataSpec) -> Dataset:
-    from p2pfl.data.tables.frames import of_frames  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.table_readers.frames import of_frames  # noqa: PLC0415 - loads polars, for tables only
 
     return of_frames(Path(name), frames, spec)
 
 
 def _of_labelled_frames(name: str, members: Mapping[str, Any], spec: DataSpec) -> Dataset:
     """The data set in frames of features, with labels apart from them."""
-    from p2pfl.data.tables.frames import with_label  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.table_readers.frames import with_label  # noqa: PLC0415 - loads polars, for tables only
 
     parts = [(x, y) for x, y in _PARTS if x in members and y in members]
     dataset = _of_frames(name, [with_label(Path(name), members[x], members[y], spec) for x, y in parts], spec)

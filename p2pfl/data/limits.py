@@ -17,8 +17,8 @@ from typing import Self
 
 import psutil
 
-from p2pfl.capacity import ram_bytes
 from p2pfl.errors import ConfigError
+from p2pfl.system.capacity import ram_bytes
 
 __all__ = [
     "CELL_BYTES", "MAX_DEPTH", "OBJECT_BYTES", "SizeLimit", "is_packed", "require_features", "unpacked",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import JournalError
+from p2pfl.system.atomic import sync, whole_file
 
 __all__ = ["Draft"]
 

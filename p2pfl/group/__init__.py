@@ -1,1 +1,1 @@
-"""Equal peers that agree without a server, and `Group`, with which they add. Nothing here knows of training."""
+"""The protocol among equal peers, who agree and add without a server. Nothing here knows of training."""

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.atomic import whole_file
 from p2pfl.crypto.signing import verify_signed
 from p2pfl.errors import ImpossibleValue
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import AccessNews
 from p2pfl.node.credentials.statements import Removal
+from p2pfl.system.atomic import whole_file
 
 __all__ = ["ACCESS", "AccessFiles", "NodeCard"]
 

@@ -17,7 +17,7 @@ from zeroconf import IPVersion, ServiceInfo, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
 from p2pfl.crypto.identity import NetworkKey
-from p2pfl.forks import keep_from_children
+from p2pfl.system.forks import keep_from_children
 
 __all__ = ["SERVICE", "Discovery"]
 

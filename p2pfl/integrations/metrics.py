@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, require
-from p2pfl.group.group import BlockingGroup
+from p2pfl.script.group import BlockingGroup
 
 __all__ = ["Measured", "Validate", "metric_names", "pool_metrics"]
 

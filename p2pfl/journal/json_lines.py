@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 import orjson
 
-from p2pfl.atomic import whole_file
 from p2pfl.journal.owned import open_owned
+from p2pfl.system.atomic import whole_file
 
 __all__ = ["Lines", "RecentLines", "ends_within_a_line", "object_of", "rows_of"]
 

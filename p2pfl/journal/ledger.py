@@ -130,7 +130,7 @@ class Ledger:
     def _connect(self) -> sqlite3.Connection:
         """Open a new connection for each use, because the calls come from different threads."""
         database = sqlite3.connect(self.path, timeout=10.0)
-        database.execute("pragma fullfsync = on")  # for macOS, as in p2pfl/atomic.py; it covers checkpoints too
+        database.execute("pragma fullfsync = on")  # for macOS, as in p2pfl/system/atomic.py; it covers checkpoints too
         database.execute("pragma journal_mode = wal")
         database.execute("pragma synchronous = full")
         database.execute("pragma foreign_keys = on")

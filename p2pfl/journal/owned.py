@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from p2pfl.forks import forks_delayed, keep_from_children
+from p2pfl.system.forks import forks_delayed, keep_from_children
 
 __all__ = ["close_to_others", "create_owned", "make_owned_folder", "open_owned", "write_owned"]
 

@@ -24,10 +24,10 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import sync, whole_file
 from p2pfl.journal.json_lines import Lines
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.journal.sent_items import SentItem, SentTotal, items_in, totals_of
+from p2pfl.system.atomic import sync, whole_file
 
 __all__ = ["SENT", "SENT_EARLIER", "SentFile", "newest_sent", "rotate_if_full", "sent_totals", "summarised_sent"]
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Disk, is_unfinished
 from p2pfl.journal.state import HUGE_BYTES, State, dumped, nbytes, parse
-from p2pfl.offload import on_thread_if
+from p2pfl.system.offload import on_thread_if
 
 __all__ = ["TwinFiles"]
 

@@ -22,7 +22,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.users_code import is_users_file
+from p2pfl.system.users_code import is_users_file
 
 __all__ = [
     "USER_MODULE",

@@ -18,11 +18,11 @@ from typing import Protocol
 
 import orjson
 
-from p2pfl.atomic import locked, whole_file
 from p2pfl.crypto.identity import Succession, checked_id, is_peer_id, named_ids, peer_id_of, short_id, written_id
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.link.address import is_loopback
 from p2pfl.link.successors import Successors
+from p2pfl.system.atomic import locked, whole_file
 from p2pfl.text import decode_text, visible
 
 __all__ = [

@@ -9,8 +9,8 @@ from itertools import chain
 import torch
 from torch import Tensor, nn
 
-from p2pfl.collector import instances_of
 from p2pfl.modules.internals import call_internal
+from p2pfl.system.collector import instances_of
 
 __all__ = ["LooseTensors"]
 

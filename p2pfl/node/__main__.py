@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from p2pfl.app.commands.main import run
+from p2pfl.cli.main import run
 
 if __name__ == "__main__":
     run(["node", *sys.argv[1:]])

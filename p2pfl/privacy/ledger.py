@@ -23,11 +23,11 @@ from typing import BinaryIO, Self
 
 import msgspec
 
-from p2pfl.atomic import lock_file, sync, sync_descriptor
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spec import DELTA
 from p2pfl.privacy.spent import Spent
+from p2pfl.system.atomic import lock_file, sync, sync_descriptor
 
 __all__ = ["Charge", "Limit", "PrivacyLedger"]
 

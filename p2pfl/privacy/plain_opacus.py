@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from p2pfl.collector import instances_of
 from p2pfl.privacy.gate import Gate
+from p2pfl.system.collector import instances_of
 
 __all__ = ["PlainOpacus"]
 

@@ -22,8 +22,8 @@ _LIMITS = ("epsilon_max", "example_epsilon_max")
 class Policy:
     """The rules of a site. Each is a key of policy.toml and an option of the commands.
 
-    A rule is a field here, and a check in app/policy/rules.py. Its docstring explains it to users. Its metadata have an
-    `example` for policy.toml, and may say that the rule is `usual`, so that a new file sets it, or that it is
+    A rule is a field here, and a check in course/policy/rules.py. Its docstring explains it to users. Its metadata have
+    an `example` for policy.toml, and may say that the rule is `usual`, so that a new file sets it, or that it is
     `of_data`, so that it cannot be checked in full without the site's data.
     """
 

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from p2pfl.errors import PrivacySpent
-from p2pfl.host.status.status import BudgetStatus, PrivacyAnswer
+from p2pfl.host.monitoring.status import BudgetStatus, PrivacyAnswer
 from p2pfl.journal.disk import Folder
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import Limit, PrivacyLedger

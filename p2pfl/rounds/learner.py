@@ -29,12 +29,12 @@ from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
 from p2pfl.learn.training.user_function import takes
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.privacy.account import Account
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining, SealedShard, refuse_read, sealed, unsealed
 from p2pfl.rounds.seeds import seed_of
+from p2pfl.system.offload import offload, on_thread_if
 from p2pfl.wire.tensor import Schema, Tensors
 
 __all__ = ["LARGE", "Learner", "SeatExamples", "Variety", "seed_of"]

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.config import with_settings
-from p2pfl.app.runs.method_results import result_entries, result_of
+from p2pfl.course.catalogue import entry_of
+from p2pfl.course.config import with_settings
+from p2pfl.course.runs.method_results import result_entries, result_of
 from p2pfl.data.expression_syntax import in_sequence, parse, quoted
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
@@ -248,7 +248,7 @@ class Study:
 
 def _rehearsed(settings: dict[str, Any], frames: Sequence[Any]) -> bytes:
     """Simulate a question, on a thread because a notebook has an event loop."""
-    from p2pfl.app.simulation.api import simulate  # noqa: PLC0415 - real sites need no simulator
+    from p2pfl.simulator import simulate  # noqa: PLC0415 - real sites need no simulator
 
     masks = {"course.privacy": "masked" if len(frames) >= FEWEST_MASKED else "plain"}
     sites = {"course.server_trains": True, "topology.n": len(frames), "partition.scheme": "own"}

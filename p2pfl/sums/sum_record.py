@@ -22,9 +22,9 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import locked, sync, sync_descriptor, whole_file
 from p2pfl.errors import JournalError, SessionsExceeded
 from p2pfl.journal.owned import create_owned, make_owned_folder
+from p2pfl.system.atomic import locked, sync, sync_descriptor, whole_file
 
 __all__ = ["SumRecord"]
 

@@ -10,8 +10,8 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Ring, Words
+from p2pfl.system.offload import on_thread_if
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
 
 __all__ = [

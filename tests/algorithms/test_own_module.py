@@ -18,7 +18,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import p2pfl
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.errors import ConfigError
 from tests.sweeps import OF_EACH_KIND, sweep
 

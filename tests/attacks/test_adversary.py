@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.attacks.updates import alie
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Job
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import Outcome, simulate
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ComputeError
 from p2pfl.learn.subset import frozen

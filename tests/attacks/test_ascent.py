@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.ascent import Ascent, ascending
 from p2pfl.attacks.membership import by_loss
 from p2pfl.attacks.scores import auc
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Shard
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.coordinators import DoubleRevealServer, InconsistentServer, SeedsTaken, suppressed, usurped
 from p2pfl.attacks.gradients import gradient_of
 from p2pfl.attacks.leaks import layer_input
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.rounds.server.server import Server

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.imitation import Imitator
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Shard
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner

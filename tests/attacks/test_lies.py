@@ -5,10 +5,10 @@ from itertools import pairwise
 
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import course_text, from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import course_text, from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import CourseEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.client_events import CaughtUp

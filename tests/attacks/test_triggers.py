@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from p2pfl.aggregators.combinations import norm_bound
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import to_mapping
-from p2pfl.app.course.references import references
 from p2pfl.attacks.poison import poisoned, triggered
 from p2pfl.attacks.triggers import stamped
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import to_mapping
+from p2pfl.course.references import references
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import fit

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World

@@ -10,10 +10,10 @@ import argparse
 from collections import Counter
 from dataclasses import dataclass
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.node.node import Node
 from p2pfl.sim.report import Round
 

@@ -13,9 +13,9 @@ from statistics import median
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 
 TRIGGERS = ("square", "grid", "blend", "sine", "warp")
 BOUND = {"rule": "norm-bound", "radius": 0.5}

@@ -34,10 +34,10 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import ALGORITHMS as KNOWN
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import P2pflError
 
 ROOT = Path(__file__).parents[2]

@@ -17,9 +17,9 @@ from statistics import median
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import load_config
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import load_config
+from p2pfl.course.simulation.run import simulate
 from p2pfl.sim.report import Round
 
 FOLDER = Path(__file__).parents[2] / "examples/compare"

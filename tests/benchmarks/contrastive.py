@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, with_topology
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, with_topology
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.evaluation.evaluate import evaluate
 
 CLIENTS, METRIC = 5, "probe_50"

@@ -12,9 +12,9 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import load_config
-from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import load_config
+from p2pfl.course.simulation.run import Outcome, simulate
 from p2pfl.errors import CourseError
 
 

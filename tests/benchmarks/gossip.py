@@ -22,10 +22,10 @@ from typing import Any, TypeVar
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Job
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World

@@ -27,10 +27,10 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.algorithms.server.fedsage import FedSageSettings
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, with_topology
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, with_topology
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Shard
 from p2pfl.data.graphs.neighbour_sums import exchanged
 from p2pfl.data.stores.linked import LinkedStore

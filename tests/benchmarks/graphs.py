@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping, with_topology
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping, with_topology
+from p2pfl.course.simulation.run import simulate
 
 CLIENTS = 5
 

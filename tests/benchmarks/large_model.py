@@ -100,7 +100,7 @@ class _Member:
     def __init__(self, weights: int, story: str, bits: int, seat: int, addresses: list[str]) -> None:
         import torch
 
-        import p2pfl.group.group  # noqa: F401 - a part of the baseline
+        import p2pfl.script.group  # noqa: F401 - a part of the baseline
 
         self.story = story
         self.seat = seat

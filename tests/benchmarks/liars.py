@@ -15,9 +15,9 @@ import argparse
 from statistics import median
 from typing import Any
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 
 PEERS = 50
 KINDS: dict[str, tuple[dict[str, Any], str]] = {  # the table [course], and the rule

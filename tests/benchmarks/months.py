@@ -27,7 +27,7 @@ from typing import NamedTuple
 import numpy as np
 
 import p2pfl
-from p2pfl.atomic import SKIPS_SYNCS
+from p2pfl.system.atomic import SKIPS_SYNCS
 
 SITES = ("north", "south", "east")
 _SERVER = "hub"

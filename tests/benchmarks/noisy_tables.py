@@ -22,9 +22,9 @@ import polars as pl
 from sklearn.metrics import roc_auc_score
 
 import p2pfl
-from p2pfl.app.commands.main import main as command
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import load_config
+from p2pfl.cli.main import main as command
+from p2pfl.course.build import prepare
+from p2pfl.course.config import load_config
 from tests.tables.methods.noisy.kit import SITES, coverage
 from tests.tables.methods.tree_kit import model_of
 

@@ -17,9 +17,9 @@ import multiprocessing
 import resource
 from concurrent.futures import ProcessPoolExecutor
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.arithmetic import make_reproducible
 
 

@@ -16,9 +16,9 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from tests.published.flamby import PATIENTS, Patients
 
 _EXAMPLE = {"unit": "example", "epsilon": 1.0, "delta": 1e-5}

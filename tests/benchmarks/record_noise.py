@@ -30,9 +30,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pfl
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.noise import records
 from p2pfl.learn.noise.clipping import add_noise
 from p2pfl.privacy import pld
+from p2pfl.script import record_noise as records
 from p2pfl.sim.loop import VirtualLoop
 from tests.group.members import Hosts
 

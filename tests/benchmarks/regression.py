@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 import statsmodels.api as sm
 
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.simulation.run import simulate
 from tests.tables.methods.regressions import RESULTS, SURVIVAL, column, dealt, gbsg2, heart, matrix_of, setup_of
 
 SITES = 4

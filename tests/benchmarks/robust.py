@@ -15,10 +15,10 @@ from statistics import median
 import torch
 
 from p2pfl.aggregators.rules import GOSSIP, SERVER, rules_where
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import load_config
-from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.spec import AttackSpec
+from p2pfl.course.build import prepare
+from p2pfl.course.config import load_config
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.specs import PartitionSpec
 
 FOLDER = Path(__file__).parents[2] / "examples"

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.sim.report import Round
 from tests.benchmarks import by_name, compare, graphs, rules
 from tests.benchmarks.flood import Survived, flood, lines

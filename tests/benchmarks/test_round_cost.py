@@ -41,7 +41,7 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     if program in topology_cost.WITH_FLOWER:
         pytest.importorskip("flwr")
-    with forking_group_leaders(*GROUP, *NODE, "p2pfl.app.script_courses.entry", "tests.benchmarks.topology_cost"):
+    with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.star_and_ring.entry", "tests.benchmarks.topology_cost"):
         figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
     assert all(map(math.isfinite, figures))
     assert 0 < figures.held <= figures.peak

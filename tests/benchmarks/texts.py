@@ -21,9 +21,9 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, with_topology
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, with_topology
+from p2pfl.course.simulation.run import simulate
 
 WORDS = "call me when you are home free prize today see later ok lunch win text now sorry late the meeting".split()  # noqa: SIM905
 CLIENTS, BATCH, RANK, RATE = 2, 32, 4, 0.003

@@ -60,7 +60,7 @@ def course_file(job: Job) -> str:
 
 
 def _serve(job: Job, place: Place) -> None:
-    from p2pfl.app.commands.main import main
+    from p2pfl.cli.main import main
 
     command = ["node", "--course", course_file(job), "--listen", place.addresses[0]]
     if job.program == "plain-star":

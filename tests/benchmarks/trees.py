@@ -20,7 +20,7 @@ import polars as pl
 import xgboost
 from sklearn.metrics import roc_auc_score
 
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.simulation.run import simulate
 from tests.tables.methods.tree_kit import bin_numbers, model_of, setup_of, table_of
 
 SITES = 5

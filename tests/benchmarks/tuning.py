@@ -25,13 +25,13 @@ from typing import Any
 import numpy as np
 import orjson
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.simulation.run import simulate
-from p2pfl.app.tuning.forest import ForestGuide
-from p2pfl.app.tuning.space import Point, Range, draws
-from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import Config, from_mapping
+from p2pfl.course.simulation.run import simulate
+from p2pfl.course.tuning.forest import ForestGuide
+from p2pfl.course.tuning.space import Point, Range, draws
+from p2pfl.course.tuning.tpe import GaussianProcessGuide, Tpe
 
 BRANIN = {"x": Range(-5.0, 10.0), "y": Range(0.0, 15.0)}
 GUIDES = {"random": None, "tpe": Tpe, "forest": ForestGuide, "gp": GaussianProcessGuide}

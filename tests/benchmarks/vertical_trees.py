@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 import xgboost
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.columns.joint_metrics import joint_metrics
 
 BOOST = {"name": "vertical-boost", "rounds": 50, "depth": 4, "lr": 0.1}

@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 
 from p2pfl import Group, MemoryNetwork, SumLost
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
 from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.course.build import prepare
+from p2pfl.course.building.setup import Setup
+from p2pfl.course.config import from_mapping
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.events import Event, RoundEnded

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.rounds.algorithm import HoldsModel

@@ -11,11 +11,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfl import capacity
-from p2pfl.capacity import allow_open_files, available_cpus, ram_bytes
 from p2pfl.data.limits import SizeLimit
 from p2pfl.errors import ConfigError
 from p2pfl.link.base import LinkLimits
+from p2pfl.system import capacity
+from p2pfl.system.capacity import allow_open_files, available_cpus, ram_bytes
 
 GIB = 1 << 30
 VERSION_1 = "4:memory:/docker/a\n2:cpu,cpuacct:/docker/a\n1:name=systemd:/other\n0::/\n"

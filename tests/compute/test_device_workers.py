@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.course.compute_options import ComputeOptions, device_usage, make_compute
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob
 from p2pfl.compute.spawned import DeviceProcesses
+from p2pfl.course.compute_options import ComputeOptions, device_usage, make_compute
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec

@@ -27,7 +27,7 @@ OPTIONS = {  # the tier, and the options that lead to it
     "processes": ("cohort", "--compute processes --compute.workers 2"),
 }
 PRETENDING = """
-from p2pfl.app.commands.main import run
+from p2pfl.cli.main import run
 from p2pfl.learn.training import backends
 from tests.learn.pretend_device import plug_in
 plug_in()

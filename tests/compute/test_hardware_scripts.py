@@ -13,7 +13,7 @@ from torch.nn.functional import mse_loss
 from torch.nn.utils import parameters_to_vector
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.compute import device_script as script
 from tests.compute.device_script import CLIP, ROUNDS, SIGMA, SITES, STEPS
 from tests.compute.test_hardware import real_device

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.learn.pretend_device import DEVICE
 
 pytestmark = pytest.mark.slow

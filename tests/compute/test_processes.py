@@ -19,14 +19,14 @@ from torch import nn
 
 import p2pfl
 from p2pfl.aggregators.mean import WeightedMean
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.course.config import from_mapping
+from p2pfl.cli.simulate import simulate_command
 from p2pfl.compute import worker_pool
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
 from p2pfl.compute.processes import Processes, available_cpus
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses
+from p2pfl.course.config import from_mapping
 from p2pfl.data.dataset import Shard
 from p2pfl.data.shift import Shift
 from p2pfl.errors import ComputeError, ConfigError

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.simulation.api import simulate
 from p2pfl.compute.amending import SecretSeeds
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.params import model_hash
-from tests.app.host.kit import course
+from p2pfl.simulator import simulate
+from tests.course.hosting.kit import course
 from tests.end_to_end.process import places
 
 NOISY = """import torch

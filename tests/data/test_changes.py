@@ -7,10 +7,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import from_mapping, load_config
+from p2pfl.cli.main import main
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.building.notes import data_notes
+from p2pfl.course.config import from_mapping, load_config
 from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.errors import ConfigError
 from tests.learn.kit import WORDS, save_encoder
@@ -164,7 +164,7 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
 @pytest.mark.parametrize("labels", [["no", "yes"], full([0.5, 2.5])])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))
-    monkeypatch.setattr("p2pfl.app.commands.init_proposals.ENCODER", encoder)
+    monkeypatch.setattr("p2pfl.cli.init_proposals.ENCODER", encoder)
     texts = [" ".join([WORDS[row % 2], *rng.choice(WORDS[2:], 3)]) for row in range(200)]
     pd.DataFrame({"id": range(200), "message": texts, "label": labels * 100}).to_csv("t.csv", index=False)
     assert main(["init", "--data", "t.csv", "--algorithm", "boost"]) == 2

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pfl.data.described import ColumnRead, alike_notes, reading_notes, summary
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.features import read_csv
+from p2pfl.data.table_readers.features import read_csv
 
 ROWS = "age,weight,town,label\n63,81.5,Z,ill\n41,70.25,B,well\n58,66.0,B,ill\n37,59.5,Z,well\n,70,B,ill\n"
 

@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl.data.doubts import own_scale
 from p2pfl.data.specs import SiteSpec
-from p2pfl.data.tables.warnings import number_doubts
+from p2pfl.data.table_readers.warnings import number_doubts
 
 SITE = SiteSpec(source="mine.csv", real=())
 RNG = np.random.default_rng(0)

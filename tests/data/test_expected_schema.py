@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec

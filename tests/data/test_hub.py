@@ -8,23 +8,23 @@ import polars as pl
 import pytest
 import torch
 
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import Config, course_hash, from_mapping
-from p2pfl.app.course.permission import host_part
-from p2pfl.app.course.references import NeedsPermission
-from p2pfl.app.host.course_text import draft_of
-from p2pfl.app.host.own_files import with_own_files
-from p2pfl.app.inference.new_examples import labelled_examples, new_examples
-from p2pfl.app.inference.run_setup import prepared_again
-from p2pfl.app.inference.trained_model import open_run
+from p2pfl.cli.simulate import simulate_command
+from p2pfl.course.build import prepare
+from p2pfl.course.config import Config, course_hash, from_mapping
+from p2pfl.course.hosting.course_text import draft_of
+from p2pfl.course.hosting.own_files import with_own_files
+from p2pfl.course.permission import host_part
+from p2pfl.course.references import NeedsPermission
+from p2pfl.course.trained_models.run_setup import prepared_again
+from p2pfl.course.trained_models.trained_model import open_run
 from p2pfl.data.arrays.saved import load_from_hub
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, names_function
 from p2pfl.errors import ConfigError, MissingPackage
+from p2pfl.results.inference.new_examples import labelled_examples, new_examples
 from p2pfl.rounds.server.settings import FedAvgSettings
-from tests.app.host import kit
+from tests.course.hosting import kit
 
 pytestmark = pytest.mark.slow
 SOURCE = "hf:lab/set"
@@ -241,7 +241,7 @@ def test_sites_with_columns_in_another_order_train_and_predict_as_with_csv_files
 def test_a_run_without_names_of_features_reads_its_table_as_before(datasets, monkeypatch):
     source = write("set", train=patients().with_columns(ward=pl.col("ward") == "x"))  # a table makes two features of it
     with monkeypatch.context() as patch:
-        patch.setattr("p2pfl.data.tables.hub.open_hub", load_from_hub)
+        patch.setattr("p2pfl.data.table_readers.hub.open_hub", load_from_hub)
         trained = simulated("run", source, "iid")
     assert new_examples(source, trained).x.shape == (40, 3)
     assert prepared_again(trained.folder, trained.config).dataset.input_shape == (3,)

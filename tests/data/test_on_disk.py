@@ -56,8 +56,8 @@ def test_figures_of_data_on_disk_are_those_of_data_in_memory(standardise: bool |
 MANY = """
 import resource
 import numpy as np
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 
 def held():
     lines = open("/proc/self/status").read().splitlines()

@@ -7,9 +7,9 @@ import sys
 import msgspec
 import pytest
 
-from p2pfl.app.terminal.parser import parse
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError
+from p2pfl.terminal.parser import parse
 
 
 @pytest.mark.parametrize("spec", [DataSpec(), PartitionSpec()])

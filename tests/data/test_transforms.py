@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import load_config
-from p2pfl.app.inference.joint_model import joint_examples, open_parts
+from p2pfl.cli.main import main
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import load_config
+from p2pfl.course.trained_models.joint_model import joint_examples, open_parts
 from p2pfl.errors import ConfigError
 
 pytest.importorskip("sklearn", reason="pip install scikit-learn")

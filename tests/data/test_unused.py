@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.data.arrays.saved import arrays_of
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.sources import load_dataset

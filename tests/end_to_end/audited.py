@@ -12,10 +12,10 @@ import typing
 from pathlib import Path
 from types import CodeType
 
-import p2pfl.app.commands.node
-import p2pfl.app.host.model_run  # noqa: F401 - with torch, whose import runs generated code
-from p2pfl.app.commands.main import run
-from p2pfl.app.course.catalogue import ALGORITHMS
+import p2pfl.cli.node
+import p2pfl.course.hosting.model_run  # noqa: F401 - with torch, whose import runs generated code
+from p2pfl.cli.main import run
+from p2pfl.course.catalogue import ALGORITHMS
 
 ROOTS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
 ANNOTATIONS = (inspect.__file__, typing.__file__)  # evaluate those of installed classes when they are first needed

@@ -23,21 +23,21 @@ from typing import Any
 import safetensors.torch  # noqa: F401 - as the next ones
 import uvloop  # noqa: F401
 
-import p2pfl.app.commands.node
-import p2pfl.app.course.building.horizontal
-import p2pfl.app.course.building.vertical
-import p2pfl.app.host.model_run  # noqa: F401 - this is what takes seconds
-from p2pfl.app.commands.main import run
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.host.options import host_command
+import p2pfl.cli.node
+import p2pfl.course.building.horizontal
+import p2pfl.course.building.vertical
+import p2pfl.course.hosting.model_run  # noqa: F401 - this is what takes seconds
+from p2pfl.cli.main import run
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.hosting.options import host_command
 from tests.template import skip_destructors
 
 COURSE = Path(__file__).parents[2] / "examples" / "digits.toml"
 MAX_BYTES = 1 << 16  # of a command line
 LOADED_LATER = (
     "numpy.ma",
-    "p2pfl.app.host.lost_run",
-    "p2pfl.app.host.voters.voting",
+    "p2pfl.course.hosting.lost_run",
+    "p2pfl.course.hosting.voters.voting",
     "p2pfl.rounds.assembly.summing",
     "p2pfl.rounds.election.finishing",
     "p2pfl.rounds.election.local_meter",

@@ -20,14 +20,14 @@ import pytest
 from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 
 from p2pfl import Identity, LinkError, NetworkKey, Node, Peer, Tensors, TensorSpec, WebSocketTransport
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import Config, course_hash, from_mapping
-from p2pfl.app.host.joining.offers import FetchCourse
-from p2pfl.app.host.joining.seats import Join
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import Config, course_hash, from_mapping
+from p2pfl.course.hosting.joining.offers import FetchCourse
+from p2pfl.course.hosting.joining.seats import Join
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 from p2pfl.link.encrypted.handshake import offered_subprotocols

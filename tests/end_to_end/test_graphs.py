@@ -6,9 +6,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import course_text
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import course_text
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 from tests.data.graphs.kit import graph_course, site_files
 from tests.end_to_end.process import node

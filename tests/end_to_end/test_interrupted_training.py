@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.config import course_hash, from_mapping
+from p2pfl.course.config import course_hash, from_mapping
 from tests.end_to_end.process import node
 from tests.end_to_end.test_end_to_end import simulated
 

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from p2pfl import NetworkKey
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port, node
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]

@@ -14,10 +14,10 @@ import pytest
 from aiohttp import ClientSession
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process import NodeProcess
-from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.cli.main import main
+from p2pfl.course.hosting.node_process.process import NodeProcess
+from p2pfl.course.hosting.options import host_command
+from p2pfl.terminal.exit_codes import Exit
 from tests.end_to_end.process import dev_node, places
 
 pytestmark = pytest.mark.sockets

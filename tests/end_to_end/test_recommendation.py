@@ -18,10 +18,10 @@ from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.personal.fedper import FEDPER, FedPerSettings
 from p2pfl.algorithms.server.diloco import DILOCO, DilocoSettings
 from p2pfl.algorithms.server.fedopt import FEDAVGM, FEDOPT, FedAvgMSettings, FedOptSettings
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import load_config
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import load_config
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import ModelSpec, TrainSpec

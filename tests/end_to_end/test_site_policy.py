@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from p2pfl.app.course.run_files import SENT
+from p2pfl.course.run_files import SENT
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, launch
 

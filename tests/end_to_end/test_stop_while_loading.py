@@ -12,10 +12,10 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from p2pfl.app.host.service.event_loop import run_until_stopped
-from p2pfl.app.host.service.process import loop_factory
-from p2pfl.app.host.service.supervisor import PASSED_ON
-from p2pfl.app.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
+from p2pfl.course.hosting.node_process.event_loop import run_until_stopped
+from p2pfl.course.hosting.node_process.process import loop_factory
+from p2pfl.course.hosting.node_process.supervisor import PASSED_ON
+from p2pfl.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
 
 pytestmark = pytest.mark.slow
 HANGING = """

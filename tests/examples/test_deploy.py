@@ -18,17 +18,17 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.network_access import new_invitation
-from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.terminal.exit_codes import Exit
-from p2pfl.host.status.progress import CourseProgress
-from p2pfl.host.status.prometheus import NodeMetrics
+from p2pfl.cli.main import main
+from p2pfl.cli.serve import ServeOptions
+from p2pfl.course.hosting.node_process.network_access import new_invitation
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.status.board import StatusBoard
+from p2pfl.host.monitoring.progress import CourseProgress
+from p2pfl.host.monitoring.prometheus import NodeMetrics
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
-from p2pfl.studies.serve_command import ServeOptions
 from p2pfl.studies.sites.site_file import read_site_file
+from p2pfl.terminal.exit_codes import Exit
 from tests.node.kit import make
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
@@ -86,7 +86,9 @@ def test_the_unit_starts_a_site_of_this_version(tmp_path: Path, monkeypatch: pyt
     program, *arguments = shlex.split(line)
     started: list[ServeOptions] = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("p2pfl.app.host.service.process.run_program", lambda options, _: started.append(options) or 0)
+    monkeypatch.setattr(
+        "p2pfl.course.hosting.node_process.process.run_program", lambda options, _: started.append(options) or 0
+    )
     (tmp_path / "heart.csv").write_text("age,ill\n50,1\n")
     (tmp_path / "invitation.txt").write_text(new_invitation("founder.example:7700").text)
     assert Path(program).name == "p2pfl" and main(arguments) == 0
@@ -162,7 +164,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 _copy(ROOT / source, here / words[-1])
         else:
             assert (name, words[0]) == ("RUN", "pip")
-            offline = ["--no-build-isolation", "--no-index"]  # setuptools is that of the tests
+            offline = ["--no-build-isolation", "--no-index"]  # hatchling is that of the tests
             subprocess.run([sys.executable, "-m", *words, *offline], cwd=here, check=True, timeout=300)
     [taken] = [rest.split()[1] for name, rest in instructions() if name == "COPY" and rest.startswith("--from=build")]
     [built] = Path(f"{root}{taken}").glob("*.whl")

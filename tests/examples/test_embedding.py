@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from tests.app.script_courses.embedded import FINAL, SERVER, SITES, free_addresses, places, train
+from p2pfl.cli.main import main
 from tests.manual.test_docs import blocks
+from tests.script.star_and_ring.embedded import FINAL, SERVER, SITES, free_addresses, places, train
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"

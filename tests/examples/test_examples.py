@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.config import load_config
+from p2pfl.course.config import load_config
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow

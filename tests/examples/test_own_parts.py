@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import node
 

@@ -2,7 +2,7 @@
 
 import orjson
 
-from p2pfl.app.course.config import to_mapping
+from p2pfl.course.config import to_mapping
 
 FLAGS = {"former_split": 4, "former_visits": 5, "former_reading": 6, "former_ids": 7}
 """The first format that has each of them."""

@@ -3,8 +3,8 @@
 import orjson
 import pytest
 
-from p2pfl.app.commands.tune import tune_command
-from p2pfl.app.course.config import (
+from p2pfl.cli.tune import tune_command
+from p2pfl.course.config import (
     course_hash,
     course_text,
     from_mapping,
@@ -13,7 +13,7 @@ from p2pfl.app.course.config import (
     to_mapping,
     with_settings,
 )
-from p2pfl.app.course.seal import is_sealed, seal
+from p2pfl.course.seal import is_sealed, seal
 from p2pfl.formats.courses import signed_course
 from p2pfl.formats.door import upgraded
 from tests.formats.courses import in_format

@@ -5,8 +5,8 @@ from itertools import count
 
 import pytest
 
-from p2pfl.atomic import whole_file
 from p2pfl.formats.door import upgraded
+from p2pfl.system.atomic import whole_file
 from tests.releases.kit import FIFTH, FIRST, RELEASES, TENTH, unpacked
 from tests.sweeps import full
 

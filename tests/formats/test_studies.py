@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.course.run_files import SITE_STATE
 from p2pfl.errors import JournalError
 from p2pfl.formats.door import upgraded
 from p2pfl.formats.studies import with_gains, with_shown_directions

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl import Policy
-from p2pfl.app.status.stored_group import group_status
+from p2pfl.course.status.stored_group import group_status
 from p2pfl.errors import RoundsAbandoned
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import LoopLeftAlone
-from p2pfl.host.status import saving
-from p2pfl.host.status.status_file import GROUP_STATUS
+from p2pfl.host.monitoring import saving
+from p2pfl.host.monitoring.status_file import GROUP_STATUS
 from tests.group.members import Hosts, consenting, short_of_hosts
 from tests.group.sites import Sites, both_ways, now
 from tests.sweeps import full

@@ -8,9 +8,9 @@ import shutil
 import pytest
 
 from p2pfl import ConfigError, run_virtual
-from p2pfl.app.inference.group_model import stored_model
 from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.calls.results import GroupState
+from p2pfl.script.stored.group_model import stored_model
 from tests.group.folders import counting, finished, round_of
 from tests.group.members import Hosts
 from tests.sweeps import full

@@ -66,7 +66,7 @@ async def test_a_restart_finds_the_results_from_before_the_loop(tmp_path, monkey
         hosts = Hosts(3, tmp_path / release)
         with monkeypatch.context() as patch:
             if release == "earlier":  # it has stored a mean of integers as an integer
-                patch.setattr("p2pfl.group.loop.program.for_true_mean", lambda layout, is_distinct: layout)
+                patch.setattr("p2pfl.script.peers.program.for_true_mean", lambda layout, is_distinct: layout)
             assert await hosts.run(script) == [[4, 0.5, 1]] * 3
         assert await hosts.start(0, script) == [4, 0.5, 1]
 

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.consensus import replica
 from p2pfl.crypto import drg
-from p2pfl.group.loop import program as program_module
+from p2pfl.script.peers import program as program_module
 from p2pfl.sums.sliced import parts, slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.trees.flat import FlatTree

@@ -10,13 +10,13 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfl.app.status.stored_group import group_status
-from p2pfl.group.loop.recorder import HistoryIncomplete
+from p2pfl.course.status.stored_group import group_status
 from p2pfl.group.status import history_file, pooled
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HISTORY, HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal import json_lines
+from p2pfl.script.backend.recorder import HistoryIncomplete
 from tests.group.members import Hosts, consenting, until
 from tests.sweeps import full
 

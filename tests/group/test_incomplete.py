@@ -1,4 +1,4 @@
-"""The news of who is missing in a pooled result; tests/app/script_courses/test_events.py has whole runs."""
+"""The news of who is missing in a pooled result; tests/script/star_and_ring/test_events.py has whole runs."""
 
 from types import SimpleNamespace
 

@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from p2pfl.app.script_courses.means import MeanBook
-from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
 from p2pfl.consensus.host_list import HostList
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.node import Node
+from p2pfl.script.simulation.process_state import ProcessSwitch
+from p2pfl.script.star_and_ring.means import MeanBook
 from p2pfl.sums.sliced import slicing
 from tests.benchmarks.large_groups import script_phases
 from tests.benchmarks.large_steps import joining_and_step

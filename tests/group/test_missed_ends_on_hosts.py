@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from p2pfl import Group, NetworkKey
-from p2pfl.app.host.relay_command import RelayNode, RelayOptions
+from p2pfl.cli.relay import RelayNode, RelayOptions
 from p2pfl.node.access import contacts
 from p2pfl.node.credentials.invitation import RELAY_KEY, relay_key
 from tests.group.members import all_of, until

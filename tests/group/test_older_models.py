@@ -14,11 +14,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from p2pfl.app.inference.group_model import stored_model
 from p2pfl.errors import JournalError
 from p2pfl.group.member import runs
 from p2pfl.group.member.older_models import OlderModels, member_disk, older_models_in, rounds_to_keep
 from p2pfl.journal.disk import Folder
+from p2pfl.script.stored.group_model import stored_model
 from tests.group.folders import LARGE, counting, finished, round_of
 from tests.group.members import Hosts, consenting
 

@@ -12,10 +12,10 @@ from aiohttp import web
 from fastapi import FastAPI
 
 from p2pfl import ConfigError, Group, Identity, NetworkKey, Node, PeerRefused, mount
-from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links
-from p2pfl.app.terminal.console import Display
+from p2pfl.cli.doctor.doctor import DoctorOptions, check_links
 from p2pfl.errors import IdentityError
 from p2pfl.link.address import parse_address
+from p2pfl.terminal.console import Display
 from tests.group.members import all_of, until
 from tests.group.test_own_node import addresses
 from tests.link import certificates

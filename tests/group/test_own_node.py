@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from p2pfl import ConfigError, Group, Identity, NetworkKey
-from p2pfl.app.host.relay_command import RelayNode, RelayOptions
+from p2pfl.cli.relay import RelayNode, RelayOptions
 from p2pfl.consensus import founding
 from p2pfl.errors import ListenFailed
 from p2pfl.group.member import quiet_log

@@ -14,27 +14,27 @@ from p2pfl import ConfigError, Group, InvalidTree, Policy
 from p2pfl.consensus.replica import Derivation
 from p2pfl.consensus.snapshots import RoundStep, Snapshot
 from p2pfl.errors import AggregationAborted, ImpossibleValue, JournalError, PolicyError, RemoteProtocolError, UserError
-from p2pfl.group.blocking import LoopThread
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.identity import MAX_NAME, CallId
 from p2pfl.group.calls.results import MAX_REASON, GroupState, LoopTerms, LostSum
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.local.objects import LocalObjects
-from p2pfl.group.loop.entry import GroupEntry
-from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.member import stored_runs
 from p2pfl.group.member.older_models import OlderModel
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.site_rules import checked_policy
-from p2pfl.group.places.placing import placed
-from p2pfl.group.places.simulated import SIMULATING, refuse_in_simulation
-from p2pfl.group.ranks.entry import RankEntry, SpeakersNode
-from p2pfl.group.ranks.rounds import RankRounds
-from p2pfl.group.ranks.voice import SiteVoice
 from p2pfl.host.launched import Launched
 from p2pfl.journal.state import parse
+from p2pfl.script.blocking import LoopThread
+from p2pfl.script.local.objects import LocalObjects
+from p2pfl.script.loop.entry import GroupEntry
+from p2pfl.script.peers.loop_calls import LoopCalls
+from p2pfl.script.places.placing import placed
+from p2pfl.script.places.simulated import SIMULATING, refuse_in_simulation
+from p2pfl.script.ranks.entry import RankEntry, SpeakersNode
+from p2pfl.script.ranks.rounds import RankRounds
+from p2pfl.script.ranks.voice import SiteVoice
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.wire.tensor import TensorSpec
 from tests.group.members import Hosts

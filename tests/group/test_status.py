@@ -17,17 +17,17 @@ import numpy as np
 import pytest
 
 from p2pfl import Group, Policy, run_virtual
-from p2pfl.app.commands.status import status_command
-from p2pfl.app.status.stored_group import group_status
-from p2pfl.app.status.text import status_text
+from p2pfl.cli.status import status_command
+from p2pfl.course.status.stored_group import group_status
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError
 from p2pfl.group.status import watching
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.group.status.board import GroupBoard
 from p2pfl.group.status.roll_call import GroupRollCall
-from p2pfl.host.status import saving
-from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.monitoring import saving
+from p2pfl.host.monitoring.status import NodeStatus
 from p2pfl.journal.disk import Folder
+from p2pfl.results.status_text import status_text
 from tests.group.members import Hosts, all_of, consenting, short_of_hosts, until
 from tests.sweeps import full
 
@@ -411,7 +411,7 @@ async def main():
         async with p2pfl.Group(node, peers="a", masked=False, folder=sys.argv[1]) as group:
             await group.sum(1)
 p2pfl.run_virtual(main())
-assert not {"aiohttp", "prometheus_client", "torch", "p2pfl.app"} & sys.modules.keys()
+assert not {"aiohttp", "prometheus_client", "torch", "p2pfl.course"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, timeout=100)
     assert (tmp_path / watching.GROUP_STATUS).exists()
@@ -437,7 +437,7 @@ async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_pa
             await asyncio.sleep(1)
             await round.average()
 
-    monkeypatch.setattr("p2pfl.host.status.saving.time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    monkeypatch.setattr("p2pfl.host.monitoring.saving.time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
     hosts = Hosts(4, tmp_path)
     for number in range(4):
         hosts.start(number, program)

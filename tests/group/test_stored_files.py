@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl import ConfigError
-from p2pfl.app.inference.group_model import stored_model
 from p2pfl.consensus.replica import Derivation, Snapshot
 from p2pfl.crypto.keyfile import write_secret
 from p2pfl.errors import IdentityError
@@ -21,6 +20,7 @@ from p2pfl.group.calls.results import GroupState, LostSum
 from p2pfl.group.member.older_models import older_models_in
 from p2pfl.group.status import pooled
 from p2pfl.journal.certificate import Certificate
+from p2pfl.script.stored.group_model import stored_model
 from tests.group.folders import LARGE, finished, round_of
 
 

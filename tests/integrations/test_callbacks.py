@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from p2pfl import Group
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.runs import agreed_rounds
 from p2pfl.learn.training.corrected import CorrectedSteps
-from tests.app.script_courses.stars import star
 from tests.end_to_end.process import free_port
+from tests.script.star_and_ring.stars import star
 
 pytestmark = [
     pytest.mark.slow,

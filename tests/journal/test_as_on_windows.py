@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl import atomic
 from p2pfl.crypto.keyfile import try_to_lock
+from p2pfl.system import atomic
 
 
 class Msvcrt:

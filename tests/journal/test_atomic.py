@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pfl import atomic
 from p2pfl.journal.ledger import Ledger
+from p2pfl.system import atomic
 
 FULL = 51  # F_FULLFSYNC of macOS
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from p2pfl import run_virtual
-from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.status.sent import SentRecord, read_sent
+from p2pfl.course.runs.run_folder import RunFolder
+from p2pfl.course.status.sent import SentRecord, read_sent
 from p2pfl.journal import sent_files
 from p2pfl.journal.sent_files import SentFile, newest_sent, sent_totals
 from p2pfl.studies.jobs.store import JobRecord

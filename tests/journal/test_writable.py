@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl import run_virtual
-from p2pfl.app.host.joining.resume import StoredRun, resume_run
-from p2pfl.app.runs.run_folder import RunFolder, RunMark, unfinished
+from p2pfl.course.hosting.joining.resume import StoredRun, resume_run
+from p2pfl.course.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.journal import writable
 from p2pfl.studies.jobs.store import JobStore

@@ -9,11 +9,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.course.references import references
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.threads import Threads
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.references import references
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.arrays.augmentations import AUGMENTATIONS
 from p2pfl.data.schema import DataSchema, FieldKind
 from p2pfl.data.specs import DataSpec

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.course.compute_options import ComputeOptions, make_compute
+from p2pfl.cli.simulate import simulate_command
+from p2pfl.course.compute_options import ComputeOptions, make_compute
 from p2pfl.errors import ConfigError
 from tests.end_to_end.process import execute, node
 from tests.learn.pretend_device import BACKEND

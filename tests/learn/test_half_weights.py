@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.api import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.building.setup import Setup
+from p2pfl.course.config import from_mapping
 from p2pfl.learn.model import build_module
 from p2pfl.learn.params import frozen_hash
 from p2pfl.learn.tasks.calling import parameters_of
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum
+from p2pfl.simulator import simulate
 from tests.releases.kit import p2pfl as command
 
 pytestmark = pytest.mark.slow

@@ -17,13 +17,13 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, WeightedRandomSampler, default_collate
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.threads import Threads
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.building.notes import data_notes
+from p2pfl.course.config import Config, from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.training.batches import step_rows

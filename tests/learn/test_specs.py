@@ -8,9 +8,9 @@ import sys
 import msgspec
 import pytest
 
-from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.terminal.parser import parse
 
 
 @pytest.mark.parametrize("spec", [ModelSpec(), TrainSpec()])

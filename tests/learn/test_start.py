@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 
 

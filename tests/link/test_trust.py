@@ -8,8 +8,8 @@ import pytest
 
 from p2pfl.crypto.identity import Identity, Succession
 from p2pfl.errors import ConfigError, UntrustedPeer
-from p2pfl.group.places.variables import HostSettings
 from p2pfl.link.trust import AllOf, AllowList, HubTrust, NetworkKeyTrust, Open, Tofu, TrustPolicy, parse_trust
+from p2pfl.script.places.variables import HostSettings
 from p2pfl.studies.sites.site_file import read_site_file
 
 ALICE, BOB, CAROL = (Identity.from_seed(letter * 32) for letter in (b"a", b"b", b"c"))

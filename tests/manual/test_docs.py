@@ -14,23 +14,23 @@ from pathlib import Path
 import pytest
 
 from p2pfl import prepare, simulate
-from p2pfl.app.commands.audit import AuditOptions
-from p2pfl.app.commands.client import ClientOptions
-from p2pfl.app.commands.main import main
-from p2pfl.app.commands.simulate import SimulateOptions
-from p2pfl.app.commands.tune_options import TuneOptions
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.options import parse_options
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
-from p2pfl.app.script_courses.coordinator import CoordinatorOptions
-from p2pfl.app.script_courses.options import with_course_settings
-from p2pfl.app.simulation.run import Outcome
-from p2pfl.app.terminal.parser import parse
+from p2pfl.cli.audit import AuditOptions
+from p2pfl.cli.client import ClientOptions
+from p2pfl.cli.main import main
+from p2pfl.cli.simulate import SimulateOptions
+from p2pfl.cli.tune_options import TuneOptions
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.node_process.process_options import SiteOptions
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.options import parse_options
+from p2pfl.course.policy.rules import SiteFacts, breaches
+from p2pfl.course.simulation.run import Outcome
 from p2pfl.privacy.policy_reader import read_policy
+from p2pfl.script.star_and_ring.coordinator import CoordinatorOptions
+from p2pfl.script.star_and_ring.options import with_course_settings
+from p2pfl.terminal.parser import parse
 from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
@@ -229,10 +229,10 @@ def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() 
 
 
 @pytest.mark.smoke
-def test_the_newest_release_has_a_table_of_who_should_act_and_four_parts() -> None:
+def test_the_newest_release_begins_with_what_to_type_and_has_four_further_parts() -> None:
     newest = re.split(r"\n## (?=\d)", CHANGELOG.read_text("utf-8"))[1]
     assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
-    assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
+    assert re.findall(r"### (.+)", newest) == ["Further steps", "Breaking", "Changed results", "Added"]
 
 
 def test_reference_tables_are_current() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.examples.test_examples import TELLING
 
 ROOT = Path(__file__).parents[2]
@@ -33,7 +33,7 @@ def test_a_command_runs(feature, tmp_path, monkeypatch):
     for line in COMMANDS[feature]:
         name, *arguments = shlex.split(line)[1:]
         if "MODEL" in arguments:
-            from tests.app.commands.test_offsite import saved
+            from tests.cli.test_offsite import saved
 
             saved(tmp_path / "MODEL")
         has_rounds = "--course.rounds" in arguments or "vertical-statistics" in arguments

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port, node
 
 pytestmark = pytest.mark.slow

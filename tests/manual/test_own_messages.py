@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl import from_mapping, prepare
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal

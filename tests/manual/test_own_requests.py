@@ -8,14 +8,14 @@ import torch
 from safetensors.torch import load_file
 
 from p2pfl import from_mapping, load_config, prepare, simulate
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.compute.inline import Inline
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.rounds.messages import Update
 from p2pfl.wire.reveals import Reveals
-from tests.app.client.sites import sent
-from tests.app.host.test_own_code import hub
+from tests.course.client.sites import sent
+from tests.course.hosting.test_own_code import hub
 from tests.end_to_end.process import places
 from tests.manual.test_docs import blocks
 from tests.rounds.secure.test_combinations import Masked, tapped

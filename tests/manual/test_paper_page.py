@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, free_addresses
 

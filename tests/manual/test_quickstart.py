@@ -19,7 +19,7 @@ import pandas
 import pytest
 import xgboost
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 

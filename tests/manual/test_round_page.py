@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "p2pfl"
 PAGE = (ROOT / "docs/explanation/round.md").read_text("utf-8")
-FOLDERS = ("app/script_courses", "consensus", "group", "node", "rounds", "sums")
+FOLDERS = ("script", "consensus", "group", "node", "rounds", "sums")
 
 
 @cache

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import all_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.policy.disclosures import DISCLOSURES
-from p2pfl.app.policy.terms import Terms
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.policy.disclosures import DISCLOSURES
+from p2pfl.course.policy.terms import Terms
 from tests.reference.pages import what_else_leaves, what_leaves
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from p2pfl.app.commands.init import init_command
+from p2pfl.cli.init import init_command
 from tests.matrix.features import FEATURES, chosen_settings, nested
 
 __all__ = ["DEATH_SECONDS", "OF_PEERS", "peer_tables"]

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import orjson
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.config import to_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup
+from p2pfl.course.config import to_mapping
 from p2pfl.learn.params import model_hash
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded

@@ -2,8 +2,8 @@
 
 from dataclasses import fields, is_dataclass
 
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import Config
 
 _COMMON = {"data.source": "rows.csv", "topology.n": 4}
 _TRAINS = {**_COMMON, "course.rounds": 2, "model.hidden": [4], "train.batch_size": 16}

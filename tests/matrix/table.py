@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import ALGORITHMS as KNOWN
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import ALGORITHMS as KNOWN
+from p2pfl.course.config import from_mapping
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import Algorithm
 

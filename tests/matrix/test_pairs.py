@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import PeerLost
 from tests.matrix.features import FEATURES, refusal, tables

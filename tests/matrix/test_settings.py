@@ -15,10 +15,10 @@ import pytest
 from safetensors.torch import save_model
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import attack_notes
-from p2pfl.app.course.config import from_mapping, idle_notes, with_settings, with_topology
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.building.notes import attack_notes
+from p2pfl.course.config import from_mapping, idle_notes, with_settings, with_topology
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import P2pflError, UserError
 from tests.matrix.settings import COMPANIONS, EXCEPTIONS, IN_KIND, KINDS, OCCASIONS, OF_KIND, VALUES, defaults
 from tests.sweeps import full

@@ -7,11 +7,11 @@ import pytest
 from torch import nn
 
 import p2pfl
-from p2pfl.group.loop.models import shared_model
 from p2pfl.modules import followers
 from p2pfl.privacy.gate import Gate
-from tests.app.script_courses.stars import star
+from p2pfl.script.backend.models import shared_model
 from tests.group.members import Hosts
+from tests.script.star_and_ring.stars import star
 
 
 def layers(count=3):

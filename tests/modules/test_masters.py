@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ConfigError
-from p2pfl.group.loop.models import shared_model
+from p2pfl.script.backend.models import shared_model
 from p2pfl.sums.trees.flat import FlatTree
 
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.group.loop.models import shared_model
 from p2pfl.learn.bare_model import first_of
 from p2pfl.modules.names import bare, plain_state
 from p2pfl.modules.paths import plain_keys
+from p2pfl.script.backend.models import shared_model
 
 pytestmark = pytest.mark.slow
 

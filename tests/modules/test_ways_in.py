@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader
 import p2pfl
 from p2pfl.integrations import lightning as for_lightning
 from p2pfl.integrations import transformers as for_transformers
-from tests.app.script_courses.stars import star
 from tests.end_to_end.process import free_port
 from tests.integrations import test_callbacks
 from tests.modules.wrappers import WRAPPERS
+from tests.script.star_and_ring.stars import star
 
 pytestmark = [
     pytest.mark.slow,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.process import NodeProcess
-from p2pfl.app.host.service.process_options import ProcessOptions
+from p2pfl.course.hosting.node_process.process import NodeProcess
+from p2pfl.course.hosting.node_process.process_options import ProcessOptions
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import MissingPackage
 from tests.networks.internet import HERE, Internet, Remote

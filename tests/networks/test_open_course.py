@@ -14,9 +14,9 @@ import torch
 from safetensors.numpy import load_file
 from torch import Tensor
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.crypto.identity import NetworkKey
 from tests.networks.internet import Internet, LoggedHost
 from tests.preloaded import NODE
@@ -37,8 +37,8 @@ def loss(outputs, labels):
     return torch.nn.functional.cross_entropy(outputs, labels)
 """
 PROGRAM = """import json, os, runpy, sys
-import p2pfl.app.commands.node
-import p2pfl.app.course.build, p2pfl.app.host.model_run, torch  # slow, so all load them before the course begins
+import p2pfl.cli.node
+import p2pfl.course.build, p2pfl.course.hosting.model_run, torch  # slow, so all load them before the course begins
 os.chdir(sys.argv[1])
 os.dup2(os.open("output", os.O_WRONLY), 1)
 os.dup2(1, 2)

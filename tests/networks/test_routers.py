@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.networks.internet import Internet, LoggedHost
 from tests.networks.test_open_course import PROGRAM
 from tests.preloaded import NODE

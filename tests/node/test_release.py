@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pfl import CourseError, Message, MessageError, Peer, RemoteError, Request, Reveals
-from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.policy.terms import Terms
+from p2pfl.course.policy.disclosures import barred
+from p2pfl.course.policy.terms import Terms
 from p2pfl.errors import ComputeError, JournalError, PrivacySpent
 from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.privacy.policy import Policy

@@ -9,9 +9,9 @@ import pytest
 import p2pfl
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.group.member.site_rules import given_policy
-from p2pfl.group.places.placing import placed
 from p2pfl.privacy.gate import Gate, stored_words
 from p2pfl.privacy.words import Word
+from p2pfl.script.places.placing import placed
 
 
 def test_the_words_of_the_script_the_command_and_the_policy_all_count(tmp_path, monkeypatch):

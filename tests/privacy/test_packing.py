@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, unpack
 from p2pfl.sums.encoding import Ring

@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
-from p2pfl.group.loop.program import Program
 from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.script.peers.program import Program
 from tests.group.conftest import one_thread  # noqa: F401 - no thread may write while a kill copies the folder
 from tests.group.members import Hosts, until
 from tests.sweeps import sweep

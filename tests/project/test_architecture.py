@@ -16,16 +16,13 @@ import pytest
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
-HELPERS = (
-    "atomic", "bounds", "capacity", "collector", "errors", "forks", "offload", "script_errors", "script_loop", "text",
-    "users_code", "version",
-)  # fmt: skip
 CORE = (
-    HELPERS,
+    ("bounds", "errors", "system", "text", "version"),
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal", "formats"),
     ("host",),
+    ("terminal",),
     ("modules",),  # needs torch, so the core imports it only for a program that has loaded torch
     ("sums",),
     ("privacy",),
@@ -41,16 +38,20 @@ LAYERS = (
     ("tables",),
     ("attacks",),
     ("sim",),
-    ("app",),
-    ("studies",),  # standing sites run courses, so they are built on the app
-    ("integrations",),
+    ("course",),
+    ("script",),  # on a star or a ring, a course makes the means
+    ("results", "simulator"),  # of courses and of scripts
+    ("studies", "integrations"),  # standing sites run courses and scripts
+    ("cli",),
 )
+RANK = {folder: number for number, layer in enumerate(LAYERS) for folder in layer}
 STRANGERS = {  # not for each other
     "link": {"data"},
     "node": {"data", "learn", "aggregators", "privacy", "compute", "journal"},
 }
 COMPOSITION_ROOTS = {"__init__", "__main__", "node.__main__", "algorithms"}  # put the layers together
 
+PRODUCTS = {"course", "script", "results", "simulator", "studies", "cli"}
 LEARNING = {
     "data",
     "learn",
@@ -60,9 +61,8 @@ LEARNING = {
     "algorithms",
     "tables",
     "attacks",
-    "app",
-    "studies",
     "sim",
+    *PRODUCTS,
 }
 CONFINED = {  # library -> folders or modules that may import it
     # The journal loads torch only for a state that has its tensors.
@@ -71,14 +71,14 @@ CONFINED = {  # library -> folders or modules that may import it
     | LEARNING,
     "nacl": {"crypto"},
     "networkx": {"topology"},
-    "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},
-    "uvloop": {"script_loop", "app"},
-    "rich": {"app"},
-    "prometheus_client": {"host.status.prometheus"},
+    "aiohttp": {"link.web", "node", "host.monitoring.routes", *PRODUCTS},
+    "uvloop": {"script.places.start_up", "course.hosting.node_process"},
+    "rich": {"terminal", *PRODUCTS},
+    "prometheus_client": {"host.monitoring.prometheus"},
     "matplotlib": {"topology", *LEARNING},
-    "optuna": {"app"},
+    "optuna": {"course.tuning"},
     "tabulate": {"text"},
-    "tomlkit": {"text", "app"},
+    "tomlkit": {"text", *PRODUCTS},
 }
 LAZY = {"networkx", "matplotlib", "optuna", "uvloop", "tabulate", "tomlkit"}
 """These are slow or optional, so they are imported where a function needs them."""
@@ -100,7 +100,8 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "slice", "type",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Objection", "PrivacyAnswer", "Resilience",
-    "_ELSEWHERE.get", "form.partition", "Decision", "Declared", "HelpPage", "Metric", "Preset",  # ours
+    "_ELSEWHERE.get", "_FURTHER.values", "form.partition",  # the table of commands
+    "Decision", "Declared", "HelpPage", "Metric", "Preset",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
     "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
     "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
@@ -115,7 +116,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "default_modes",  # a decorator
     "lazy_loader.attach_stub", "__all__.remove", "str", "version",  # the exports of a package
     "internal",  # imports a private member of torch
-    "adopt_given_loop", "adopt_command_defaults",  # exceptions: they act only in a script that a command has started
+    "adopt_command_defaults",  # the exception: it acts only in a script that a command has started
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(
@@ -198,7 +199,8 @@ def _imports(node: ast.AST, *, eager: bool, typing_only: bool) -> Iterator[tuple
 
 
 MODULES = [Module(path) for path in sorted((ROOT / "p2pfl").rglob("*.py"))]
-NAMES = {module.name for module in MODULES}
+BY_NAME = {module.name: module for module in MODULES}
+NAMES = set(BY_NAME)
 
 
 def each_module(check: Callable[[Module], None]) -> Callable[[], None]:
@@ -224,10 +226,9 @@ def each_module(check: Callable[[Module], None]) -> Callable[[], None]:
 def test_imports_point_down(module: Module) -> None:
     if module.name in COMPOSITION_ROOTS:
         return
-    rank = {folder: number for number, layer in enumerate(LAYERS) for folder in layer}
     for name, _, _ in module.ours:
         folder = name.partition(".")[0]
-        assert rank[folder] <= rank[module.folder], f"{module.name} imports {name}, which lies above it"
+        assert RANK[folder] <= RANK[module.folder], f"{module.name} imports {name}, which lies above it"
         apart = folder in STRANGERS.get(module.folder, ()) or module.folder in STRANGERS.get(folder, ())
         assert not apart, f"{module.name} imports {name}; only rounds may bring these two together"
 
@@ -261,7 +262,8 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 
 # They choose among the readers and stores in their subfolders, which use the data set and the specs beside them.
 FRONT_DOORS = {
-    "app.course.build", "data.expected_schema", "data.in_memory", "data.sources",
+    "course.build", "data.expected_schema", "data.in_memory", "data.sources",
+    "simulator",  # `p2pfl.simulate`, which takes a course or a script
 }  # fmt: skip
 
 
@@ -281,18 +283,48 @@ def test_no_two_folders_import_each_other() -> None:
     _refuse_cycles(graph)
 
 
-APP = (
-    "tables", "commands", "audit", "report", "tuning", "script_courses", "client", "host", "status", "simulation",
-    "inference", "verdict", "runs", "message_flow", "policy", "course", "terminal",
-)  # fmt: skip
+WITHIN = {  # from the top down; "" is the files of the folder itself
+    "course": (
+        "audit", "tuning", "client", "hosting", "status", "simulation", "trained_models", "verdict", "runs",
+        "message_flow", "policy", "progress", "building", "",
+    ),
+    "script": ("simulation", "", "star_and_ring", "stored", "ranks", "places", "loop", "peers", "backend", "local"),
+}  # fmt: skip
 
 
 @each_module
-def test_folders_of_the_app_import_downwards(module: Module) -> None:
-    if module.package.startswith("app."):
+def test_the_folders_of_a_product_import_downwards(module: Module) -> None:
+    def floor(of: Module) -> int:
+        return WITHIN[of.folder].index([*of.package.split("."), ""][1])
+
+    if module.folder in WITHIN and module.name not in FRONT_DOORS:
         for name, _, _ in module.ours:
-            if name.startswith("app."):
-                assert APP.index(name.split(".")[1]) >= APP.index(module.name.split(".")[1]), f"it imports {name}"
+            other = BY_NAME[name]
+            assert other.folder != module.folder or floor(other) >= floor(module), f"it imports {name}"
+
+
+@each_module
+def test_no_string_names_a_module_above(module: Module) -> None:
+    """A module that is loaded by its name would get round the layers."""
+    if module.name in COMPOSITION_ROOTS:
+        return
+    for node in module.nodes:
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            named = re.match(r"p2pfl\.(\w+)[\w.]*(?<!\.)(:\w+)?$", node.value)
+            assert not named or RANK.get(named[1], 0) <= RANK[module.folder], f"it names {node.value}"
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+            start = re.match(r"f'p2pfl\.(\w*)", ast.unparse(node.args[0]))
+            assert not start or RANK[start[1]] <= RANK[module.folder], f"line {node.lineno} may load any folder"
+
+
+ONE_JOB_AT_TWO_LEVELS = {
+    "attacks", "formats", "gossip", "methods", "models", "results", "server", "simulation", "status", "sums",
+}  # fmt: skip
+
+
+def test_a_folder_name_means_one_thing() -> None:
+    names = Counter(package.rpartition(".")[2] for package in {module.package for module in MODULES})
+    assert {name: count for name, count in names.items() if count > 1} == dict.fromkeys(ONE_JOB_AT_TWO_LEVELS, 2)
 
 
 @each_module

@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from p2pfl.app.commands.main import _BEYOND_CORE
+from p2pfl.cli.main import _BEYOND_CORE
 from tests.end_to_end.process import free_port
 from tests.project.test_architecture import CORE
 

@@ -84,8 +84,8 @@ def test_a_robust_rule_is_a_function_and_a_row(copy: Path) -> None:
 @pytest.mark.preloaded
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)
-    insert(copy / "p2pfl/app/policy/rules.py", "def _abilities(", CHECK)
-    insert(copy / "p2pfl/app/policy/rules.py", "_abilities, ", "_seats, ")
+    insert(copy / "p2pfl/course/policy/rules.py", "def _abilities(", CHECK)
+    insert(copy / "p2pfl/course/policy/rules.py", "_abilities, ", "_seats, ")
     host = ("-m", "p2pfl", "node", "--course", "digits", "--topology.n", "4", "--listen", "127.0.0.1:0")
     by_option = python(copy, *host, "--most-seats", "2")
     assert (by_option.returncode, "most_seats is 2" in by_option.stderr) == (2, True), by_option.stderr

@@ -9,22 +9,23 @@ from dataclasses import fields
 
 import pytest
 
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.config import Config
 from tests.project.test_architecture import MODULES
 
 DESCRIPTION = {
-    "app.course.catalogue",  # the facts about each algorithm
-    "app.course.shape",
+    "course.catalogue",  # the facts about each algorithm
+    "course.shape",
     "rounds.common_settings",
-    "app.course.config",  # reads a course file, before its tables have types
-    "app.course.files",
-    "app.course.building.script_tables",
-    "app.simulation.arguments",  # puts the arguments of a call into such tables
-    "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
+    "course.config",  # reads a course file, before its tables have types
+    "course.files",
+    "formats.courses",  # converts the stored tables of earlier releases
+    "course.building.script_tables",
+    "course.simulation.arguments",  # puts the arguments of a call into such tables
+    "course.identity",  # rewrites tables as earlier releases sent and hashed them
     "studies.jobs.same_question",  # rewrites the stored tables of any release, and may import no algorithm
     "rounds.compatibility",  # reads the fields that the rows of its table name
-    "app.course.references",  # walks the tables for paths, before the algorithm may be imported
+    "course.references",  # walks the tables for paths, before the algorithm may be imported
 }
 TABLES = {each.name for each in fields(Config)}
 HOLDS_TABLES = re.compile(r"(?:\b|_)(tables|config|course|(loads|object_of)\(.*\)|_tables\(.*\)|to_mapping\(.*\))$")

@@ -12,42 +12,45 @@ from pathlib import Path
 import pytest
 
 from p2pfl import errors
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError, HandshakeFailed, JournalError, LinkTruncated
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import PeerUnreached
 
 PACKAGE = Path(errors.__file__).parent
 FOREIGN = {  # a library or the system gives nothing but text
-    "app/course/building/data_function.py:described",  # a worker of torch's DataLoader
-    "app/course/typed_tables.py:typed_table",  # msgspec
+    "course/building/data_function.py:described",  # a worker of torch's DataLoader
+    "course/typed_tables.py:typed_table",  # msgspec
     "data/limits.py:within_memory",  # torch
     "data/text/records.py:_not_json",  # orjson
     "learn/training/accelerator.py:is_out_of_memory",  # torch
     "link/web/upgrade.py:_tls_failure",  # OpenSSL
 }
 FORMATS = {  # releases have stored or send these words, so they cannot change anyway
-    "app/report/document.py:limits",  # the lines of a verdict in report.json
-    "app/report/document.py:results",
-    "app/status/html_page.py:verdict_section",
-    "app/terminal/console.py:line",  # the same prefix of a warning
-    "host/status/prometheus.py:_longest_waits",  # the values of a label
+    "results/report/document.py:limits",  # the lines of a verdict in report.json
+    "results/report/document.py:results",
+    "course/status/html_page.py:verdict_section",
+    "terminal/console.py:line",  # the same prefix of a warning
     "rounds/server/end_reason.py:stored",
     "tables/vertical/parties.py:_said",  # the class that begins a peer's reason
     "text.py:log_line",  # the prefix of a warning
 }
 NAMES = {  # these find an id, an option or a setting in any sentence, whatever its other words are
-    "app/course/typed_tables.py:readable_tables",
+    "course/typed_tables.py:readable_tables",
     "node/naming.py:with_name",
     "node/naming.py:without_ids",
     "node/outages.py:line",
     "sim/faults/history.py:__str__",
 }
 REPEATS = {  # these leave out a sentence that was said already
-    "app/host/joining/policy_check.py:has_warned",
-    "app/policy/terms_page.py:_readers",
+    "course/policy/terms_page.py:_readers",
     "node/outages.py:is_new_cause",
     "text.py:with_pronoun",  # only a name; in other wordings, it is shown twice
+}
+SHARED = {  # these look for the very constant or field from which the message was made
+    "cli/report.py:_tell_of_methods",
+    "course/simulation/training.py:notice",
+    "script/simulation/record.py:drop_advice",
 }
 SEARCHES = {
     "startswith", "endswith", "partition", "rpartition", "split", "rsplit", "replace", "removeprefix", "removesuffix",
@@ -110,7 +113,7 @@ def readers(source: str) -> Iterator[str]:
 def test_only_the_listed_functions_read_a_message() -> None:
     files = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
     found = {f"{file}:{name}" for file, source in files.items() for name in readers(source)}
-    assert found == FOREIGN | FORMATS | NAMES | REPEATS
+    assert found == FOREIGN | FORMATS | NAMES | REPEATS | SHARED
 
 
 @pytest.mark.parametrize(

@@ -1,39 +1,42 @@
-"""What pip installs is complete: pyproject.toml lists each package by hand."""
+"""What pip installs is complete, and has nothing else."""
 
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
-from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from hatchling.builders.wheel import WheelBuilder
 
 from tests.supported_platform import obstacle
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
-SETUPTOOLS = PYPROJECT["tool"]["setuptools"]
-FILES = [path for path in (ROOT / "p2pfl").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
 
 
-def package(path: Path) -> str:
-    return ".".join(path.parent.relative_to(ROOT).parts)
+def packed(root: Path) -> set[str]:
+    """The paths in the wheel of a source tree."""
+    return {file.distribution_path for file in WheelBuilder(str(root)).recurse_included_files()}
 
 
-def test_every_package_is_installed() -> None:
-    elsewhere = set(SETUPTOOLS["package-dir"])  # examples and topologies
-    assert set(SETUPTOOLS["packages"]) - elsewhere == {package(path) for path in FILES if path.suffix == ".py"}
+@pytest.mark.slow
+def test_the_wheel_has_every_file_of_the_package_and_the_examples() -> None:
+    own = [path for path in (ROOT / "p2pfl").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    beside = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*.toml"), *ROOT.glob("topologies/*.*")]
+    expected = {str(path.relative_to(ROOT)) for path in own} | {f"p2pfl/{path.relative_to(ROOT)}" for path in beside}
+    assert packed(ROOT) == expected
 
 
-def test_every_data_file_is_installed() -> None:
-    patterns = SETUPTOOLS["package-data"]
-    data = [path for path in FILES if path.suffix != ".py"]
-    assert data
-    missing = [path for path in data if not any(fnmatch(path.name, each) for each in patterns.get(package(path), ()))]
-    assert missing == []
+def test_the_wheel_has_no_key_and_no_run(tmp_path: Path) -> None:
+    for name in ("p2pfl/new/code.py", "p2pfl/network.key", "examples/identity.key", "examples/runs/a/course.toml"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    assert packed(tmp_path) == {"p2pfl/new/code.py"}
 
 
 def test_the_description_of_the_wheel_has_no_link_that_needs_a_clone() -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.catalogue import ALGORITHMS
-from tests.app.message_flow import test_check
+from p2pfl.course.catalogue import ALGORITHMS
+from tests.course.message_flow import test_check
 from tests.matrix import test_matrix
 
 pytestmark = pytest.mark.slow

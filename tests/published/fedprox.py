@@ -35,9 +35,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.files import read_npz
 from p2pfl.learn.evaluation.evaluate import evaluate
 

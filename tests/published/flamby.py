@@ -28,9 +28,9 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 
 Figures = tuple[int, ...]
 """The number of test patients that a model classifies correctly: of each hospital, then of all together."""

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from p2pfl.app.course.building.derived_tables import course_table
-from p2pfl.app.course.building.site_tables import whole_table
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.building.derived_tables import course_table
+from p2pfl.course.building.site_tables import whole_table
+from p2pfl.course.config import from_mapping
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.methods.cox import CoxLearner

@@ -31,9 +31,9 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 

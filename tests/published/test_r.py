@@ -8,9 +8,9 @@ import orjson
 import pandas as pd
 import pytest
 
-from p2pfl.app.commands.init import init_command
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.runs.method_results import result_of
+from p2pfl.cli.init import init_command
+from p2pfl.cli.simulate import simulate_command
+from p2pfl.course.runs.method_results import result_of
 
 pytestmark = pytest.mark.slow
 FOLDER = Path(__file__).parent / "r"

@@ -9,13 +9,13 @@ from contextlib import redirect_stdout, suppress
 from typing import Any
 from unittest import mock
 
-from p2pfl.app.commands.main import COMMANDS, main
-from p2pfl.app.course.compute_options import ComputeOptions
-from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.app.terminal.help import HelpPage, placeholder, shown_default
-from p2pfl.app.terminal.options import Option, options_of
+from p2pfl.cli.main import COMMANDS, main
+from p2pfl.course.compute_options import ComputeOptions
+from p2pfl.course.hosting.node_process.process_options import ProcessOptions
 from p2pfl.host.link_options import IdentityOptions
 from p2pfl.privacy.policy import Policy
+from p2pfl.terminal.help import HelpPage, placeholder, shown_default
+from p2pfl.terminal.options import Option, options_of
 from tests.reference import fields
 from tests.reference.fields import cell, kind_of, titled
 

@@ -9,8 +9,8 @@ from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.config import Config
-from p2pfl.app.terminal.options import docstrings
+from p2pfl.course.config import Config
+from p2pfl.terminal.options import docstrings
 from p2pfl.text import toml_value
 
 ROOT = Path(__file__).parents[2]

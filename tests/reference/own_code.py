@@ -1,9 +1,9 @@
-"""The table of the kinds of own code against the algorithms. tests/app/client/test_matrix.py runs its cells."""
+"""The table of the kinds of own code against the algorithms. tests/course/client/test_matrix.py runs its cells."""
 
 from __future__ import annotations
 
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.own_code import why_not_own_code
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.own_code import why_not_own_code
 
 KINDS = {"arrays": "`--fit`, `--flower`", "without torch": "the same, without torch"}
 PLAIN = ("fedavg", "fedasync", "fedopt", "fedavgm", "diloco", "fedswa")

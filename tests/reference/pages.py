@@ -17,20 +17,20 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import Config
-from p2pfl.app.course.shape import FLOWER
-from p2pfl.app.policy import exposure
-from p2pfl.app.policy.disclosures import DISCLOSURES, Disclosure
-from p2pfl.app.policy.exposure import DECLARED, RowExposure
-from p2pfl.app.policy.terms import Terms
-from p2pfl.app.terminal.options import docstrings
-from p2pfl.host.status.status import NodeStatus
-from p2pfl.host.status.words import as_sentence
+from p2pfl.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.course.config import Config
+from p2pfl.course.policy import exposure
+from p2pfl.course.policy.disclosures import DISCLOSURES, Disclosure
+from p2pfl.course.policy.exposure import DECLARED, RowExposure
+from p2pfl.course.policy.terms import Terms
+from p2pfl.course.shape import FLOWER
+from p2pfl.host.monitoring.status import NodeStatus
+from p2pfl.host.monitoring.words import as_sentence
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.profiles import PROFILES
+from p2pfl.terminal.options import docstrings
 from tests.reference.api import api
 from tests.reference.commands import commands
 from tests.reference.compatibility import compatibility_table, excluded_algorithms, pairs_grid

@@ -5,7 +5,7 @@ from pathlib import Path
 import polars as pl
 import pytest
 
-from p2pfl.app.runs.summaries import Result
+from p2pfl.course.runs.summaries import Result
 from tests.releases.kit import EIGHTH, p2pfl, unpacked
 from tests.releases.test_releases import equal, model, stored
 

@@ -6,12 +6,12 @@ import struct
 
 import pytest
 
-from p2pfl.app.runs.script_folders import course_home
-from p2pfl.app.script_courses.record import RunHome, homes_in, upgrade_runs
-from p2pfl.app.script_courses.results import outcomes_in
-from tests.app.script_courses.test_table import SITES, check_results, options_of
+from p2pfl.course.runs.script_folders import course_home
+from p2pfl.script.star_and_ring.record import RunHome, homes_in, upgrade_runs
+from p2pfl.script.star_and_ring.results import outcomes_in
 from tests.preloaded import NODE
 from tests.releases.kit import EIGHTH, NINTH, TENTH, p2pfl, unpacked
+from tests.script.star_and_ring.test_table import SITES, check_results, options_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.sockets(patient=True)]
 

@@ -48,7 +48,7 @@ from p2pfl.algorithms.server.fedswa import FEDSWA, FedSwaSettings
 from p2pfl.algorithms.server.hierarchical import HIERARCHICAL, HierarchicalSettings
 from p2pfl.algorithms.server.qfedavg import QFEDAVG, QFedAvgSettings
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, ScaffoldSettings
-from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
+from p2pfl.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
 from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.gossip.settings import DpsgdSettings

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.sim.report import Unbalanced

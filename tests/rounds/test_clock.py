@@ -9,9 +9,9 @@ from itertools import pairwise
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.node.events import PeerJoined, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.gossip.catch_up import NeighbourRounds, WentOnAlone

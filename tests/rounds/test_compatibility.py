@@ -12,11 +12,11 @@ import pytest
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, _rule
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import check_config, from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import check_config, from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.assembly import assemble

@@ -8,7 +8,7 @@ from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.hierarchical import HIERARCHICAL
 from p2pfl.algorithms.server.scaffold import SCAFFOLD
-from p2pfl.app.simulation.fault_trial import Trial
+from p2pfl.course.simulation.fault_trial import Trial
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.rounds.durable import NotDurable, RoundCommitted, RoundStore

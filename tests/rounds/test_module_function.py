@@ -8,13 +8,13 @@ import copy
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.spawned import DeviceProcesses
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.training.client_examples import torch_dataset
 from tests.learn.training import loops

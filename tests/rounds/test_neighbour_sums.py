@@ -7,11 +7,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.fedgcn import with_neighbour_sums
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.course.build import prepare
+from p2pfl.course.building.fedgcn import with_neighbour_sums
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.disclosures import barred
+from p2pfl.course.policy.rules import SiteFacts, breaches
 from p2pfl.data.graphs.neighbour_sums import NeighbourTerms
 from p2pfl.errors import CourseError
 from p2pfl.privacy.policy import Policy
@@ -19,7 +19,7 @@ from p2pfl.rounds import neighbour_sums
 from p2pfl.rounds.neighbour_sums import NeighbourSite
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
-from tests.app.host.kit import Sites
+from tests.course.hosting.kit import Sites
 from tests.data.graphs.kit import graph_course, site_files
 
 NAMES = ("hub", "a", "b", "c")

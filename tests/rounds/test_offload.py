@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from p2pfl import offload
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.server.fedavg import FEDAVG
@@ -25,6 +24,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging
 from p2pfl.rounds.server.wrappers import compressed
 from p2pfl.sim.disk import SimulatedDisk
+from p2pfl.system import offload
 from p2pfl.topology.families import build
 from tests.matrix.places import simulated
 from tests.rounds.kit import Played, Roles

@@ -13,11 +13,11 @@ import torch
 
 from p2pfl import ConfigError, from_mapping, prepare, simulate
 from p2pfl.algorithms import Training
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.worker_pool import WorkerMistake
+from p2pfl.course.build import Setup
+from p2pfl.course.building.notes import data_notes
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
 
 pytestmark = pytest.mark.slow
 HEAD = """

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl import from_mapping
 from p2pfl.algorithms import Algorithm, FedAvgSettings, MixingSettings
-from p2pfl.app.course.config import check_config, with_settings
+from p2pfl.course.config import check_config, with_settings
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.server.client import Trainer
 

@@ -15,11 +15,11 @@ import torch
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
 from dp_accounting.pld import PLDAccountant
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ComputeError, ConfigError, PrivacySpent
 from p2pfl.learn.bare_model import BareModel, first_of
 from p2pfl.learn.training.private import Clipper
@@ -28,7 +28,7 @@ from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Training, averaging
-from tests.app.host.kit import Sites, course, patients, played
+from tests.course.hosting.kit import Sites, course, patients, played
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 

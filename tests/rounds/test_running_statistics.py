@@ -27,7 +27,7 @@ from p2pfl.algorithms import (
     gossip_algorithm,
     server_algorithm,
 )
-from p2pfl.app.simulation.run import Outcome
+from p2pfl.course.simulation.run import Outcome
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout
 from p2pfl.learn.subset import Pieces

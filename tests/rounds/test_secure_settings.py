@@ -1,6 +1,6 @@
 import pytest
 
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings

@@ -9,11 +9,11 @@ import orjson
 import pytest
 
 from p2pfl.algorithms.gossip import adpsgd as adpsgd
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import CourseError
 from p2pfl.rounds.gossip import strategy
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount

@@ -9,10 +9,10 @@ from weakref import WeakSet
 import pytest
 
 from p2pfl.aggregators.mean import WeightedMean
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building import setup as setups
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.building import setup as setups
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ComputeError, NoUpdates
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import UpdateMissing

@@ -181,9 +181,9 @@ def test_a_run_in_which_a_device_computes_is_not_stalled():
 SCRIPT = """
 import torch
 torch.set_num_threads(1)
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdSettings
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.rounds.gossip.settings import DpsgdSettings

@@ -49,7 +49,7 @@ def fork_exec(orders: socket.socket, usual: Any, *given: Any) -> int:
 
 
 def serve(orders: socket.socket) -> None:
-    from p2pfl.app.commands.main import run
+    from p2pfl.cli.main import run
 
     assert orders.recv(100) == b"ready"
     assert ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0) == 0

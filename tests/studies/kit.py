@@ -22,7 +22,7 @@ from typing import Any, Self
 import numpy as np
 import polars as pl
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError
@@ -43,8 +43,8 @@ SITES = ("east", "north", "south")
 GLM: dict[str, Any] = {"course": {"name": "glm"}, "data": {"label": "ill"}}
 SERVICE = (
     *NODE,
-    "p2pfl.studies.serve_command",
-    "p2pfl.studies.training.published",
+    "p2pfl.cli.serve",
+    "p2pfl.studies.trainings.published",
     "p2pfl.studies.runners.training_links",
 )
 """Libraries for the mark `preloaded`: most of what a service and its trainings load, but nothing that needs polars."""

@@ -10,7 +10,7 @@ import polars as pl
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.published.live_r import r_frame
 from tests.studies.kit import SERVICE, SITES, Processes
 

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.simulation.run import simulate
 from tests.published.live_r import r_frame
 from tests.tables.methods.regressions import decoded, gbsg2, setup_of
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from p2pfl.app.policy.disclosures import DISCLOSURES, UPDATES
+from p2pfl.course.policy.disclosures import DISCLOSURES, UPDATES
 from p2pfl.errors import MessageError
 from p2pfl.wire.codec import encode
 from p2pfl.wire.fields import has_tensors
@@ -34,8 +34,10 @@ def test_every_kind_of_a_course_but_nothing_is_in_one_row_of_the_table():
     of_a_group = {Reveals.CALL}
     senders = {kind.__module__ for kind in message_types() if reveals_of(kind) in of_a_group}
     among_peers = {f"p2pfl.group.calls.{name}" for name in ("step_messages", "absentees", "outlier_news", "incomplete")}
-    of_scripts = {f"p2pfl.app.script_courses.{name}" for name in ("messages", "sum_messages")}  # allowed by `own_kinds`
-    of_scripts.add("p2pfl.group.loop.first_comparison")
+    of_scripts = {
+        f"p2pfl.script.star_and_ring.{name}" for name in ("messages", "sum_messages")
+    }  # allowed by `own_kinds`
+    of_scripts.add("p2pfl.script.backend.first_comparison")
     of_services = {f"p2pfl.studies.runners.{name}" for name in ("script_progress", "stopped_jobs")}  # in no course
     assert senders == among_peers | of_scripts | of_services
     rows = Counter(kind for row in (*UPDATES, *DISCLOSURES) if row.sender != "edge" for kind in row.kinds)

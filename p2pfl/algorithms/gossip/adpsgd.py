@@ -27,7 +27,6 @@ from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
@@ -35,6 +34,7 @@ from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.running_statistics import with_statistics
+from p2pfl.system.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

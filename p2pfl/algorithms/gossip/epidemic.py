@@ -26,7 +26,6 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
@@ -34,6 +33,7 @@ from p2pfl.rounds.gossip.node import finite_models
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.strategy import averaged
 from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.system.offload import offload
 from p2pfl.topology.weights import own_weight
 
 __all__ = ["EPIDEMIC", "EpidemicNode", "EpidemicSettings"]

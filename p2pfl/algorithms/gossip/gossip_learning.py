@@ -42,13 +42,13 @@ from p2pfl.errors import ImpossibleValue, require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount
+from p2pfl.system.offload import offload
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GOSSIP_LEARNING", "AgedModel", "Forwarder", "GossipLearningSettings", "merged"]

@@ -33,11 +33,11 @@ from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.system.offload import offload
 
 __all__ = ["PENS", "ComparisonCount", "PensNode", "PensSettings"]
 

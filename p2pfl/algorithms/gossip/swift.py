@@ -33,7 +33,6 @@ from p2pfl.bounds import bounded
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox
@@ -44,6 +43,7 @@ from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.running_statistics import with_statistics
 from p2pfl.rounds.staleness import Discount, Staleness
+from p2pfl.system.offload import offload
 from p2pfl.topology.weights import own_weight, topology_weights
 
 __all__ = ["SWIFT", "SwiftNode", "SwiftSettings"]

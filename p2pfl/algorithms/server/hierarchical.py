@@ -24,7 +24,6 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust, other_roles
 from p2pfl.rounds.assembly.summing import secure_parts
@@ -47,6 +46,7 @@ from p2pfl.rounds.server.strategy import Averaging, Strategy, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.rounds.steering import MadeMean, note_mean
+from p2pfl.system.offload import offload
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.tensor import Tensors
 

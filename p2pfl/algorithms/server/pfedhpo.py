@@ -29,7 +29,6 @@ from torch import Tensor
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
@@ -37,6 +36,7 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.arms import EQUAL_ROUNDS, ArmSettings, trained_by, try_arm
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, Trained, Training, mean_of
+from p2pfl.system.offload import offload
 
 __all__ = ["PFEDHPO", "PFedHpoSettings", "data_features"]
 

@@ -132,7 +132,7 @@ class RecordReader:
         return self.take(str(path), whole[lists[0]])
 
     def _of_table(self, path: Path) -> Sequence[Record]:
-        from p2pfl.data.tables.cells import read_grid  # noqa: PLC0415 - loads polars, for tables only
+        from p2pfl.data.table_readers.cells import read_grid  # noqa: PLC0415 - loads polars, for tables only
 
         grid = read_grid(path)
         self.notes.extend(f"{path.name}: {note}" for note in grid.notes)

@@ -20,7 +20,6 @@ from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.node import Node
-from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Doubles, unpacked_ranges
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.masked.pledges import Promise
@@ -36,6 +35,7 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import converted, widened
 from p2pfl.sums.trees.ratios import RatioBlur
 from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.system.offload import on_thread_if
 
 __all__ = ["CallVector", "GroupCall", "OutlierTest"]
 

@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import islice
 from types import CodeType, FrameType
 
-from p2pfl.users_code import is_users_file
+from p2pfl.system.users_code import is_users_file
 
 __all__ = ["CallMarks", "marks_of"]
 

@@ -47,7 +47,6 @@ from p2pfl.journal.journal import Journal
 from p2pfl.link.base import random_name
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.encoding import Words, WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.pieces import PieceSlicer
@@ -57,6 +56,7 @@ from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.vectors import Vector
+from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["FOUNDER", "RESILIENCE", "Commits", "TreeSum", "loss_of_state", "outer_step", "stored_state"]
 

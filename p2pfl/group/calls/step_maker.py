@@ -58,7 +58,6 @@ from p2pfl.node.spread.grid import numbers_in, runs_of
 from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.relinking import RelinkedReplies
 from p2pfl.node.waits.stragglers import StragglerWatch
-from p2pfl.offload import offload
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.masked.leader import MembersLost, OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
@@ -76,6 +75,7 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.plain import plain_result, unequal_infinities
 from p2pfl.sums.trees.values import TreeAddend, unequal_infinity
 from p2pfl.sums.vectors import Vector, hash_of, words_schema
+from p2pfl.system.offload import offload
 from p2pfl.text import plain, some, with_pronoun
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes

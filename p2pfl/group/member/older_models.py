@@ -22,7 +22,7 @@ from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.calls.identity import loop_key
 from p2pfl.group.calls.lineage import Lineage, Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.results import GroupState, StepResult
-from p2pfl.host.status.status_file import is_of_group
+from p2pfl.host.monitoring.status_file import is_of_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.held import HeldFiles, array_key
 from p2pfl.journal.state import State, nbytes, parse

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfl.atomic import sync
 from p2pfl.consensus.snapshots import Snapshot
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import JournalError
@@ -17,6 +16,7 @@ from p2pfl.group.member.older_models import older_models_in
 from p2pfl.group.member.runs import places_in
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.system.atomic import sync
 
 __all__ = ["prune_run"]
 

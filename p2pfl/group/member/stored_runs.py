@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.member.runs import home_in, last_state, places_in, program_end_in
-from p2pfl.host.status.status_file import is_in_group, is_of_group
+from p2pfl.host.monitoring.status_file import is_in_group, is_of_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 

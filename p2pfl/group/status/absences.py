@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from p2pfl.group.status.notices import ResultIncomplete
-from p2pfl.host.status.status import AbsenceReason
+from p2pfl.host.monitoring.status import AbsenceReason
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 

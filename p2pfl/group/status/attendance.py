@@ -12,7 +12,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.status.absences import Excuse, HostLeftOut
 from p2pfl.group.status.roll_call import AttendanceNoted, GroupRollCall, tell_quietly
-from p2pfl.host.status.status import AbsenceReason, AbsentHost
+from p2pfl.host.monitoring.status import AbsenceReason, AbsentHost
 from p2pfl.node.naming import known_name, short_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -20,10 +20,10 @@ from p2pfl.group.status.round_record import RoundRecord
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.sentences import add_ending, add_sentences, group_about, group_privacy
 from p2pfl.group.status.site_wait import add_absences
-from p2pfl.host.status.machine import machine_status
-from p2pfl.host.status.status import AbsentHost, GroupSummary, MemberStatus, NodeStatus, PeerSummary, TroubleRow
-from p2pfl.host.status.troubles import SHOWN_SECONDS, gone_row, loss_words, since_words, warning_row
-from p2pfl.host.status.words import as_sentence, short
+from p2pfl.host.monitoring.machine import machine_status
+from p2pfl.host.monitoring.status import AbsentHost, GroupSummary, MemberStatus, NodeStatus, PeerSummary, TroubleRow
+from p2pfl.host.monitoring.troubles import SHOWN_SECONDS, gone_row, loss_words, since_words, warning_row
+from p2pfl.host.monitoring.words import as_sentence, short
 from p2pfl.node.events import (
     Bystander,
     Event,

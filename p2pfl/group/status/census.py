@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from p2pfl.consensus.quorums import majority
-from p2pfl.host.status.status import PeerSummary
-from p2pfl.host.status.words import listed, short
+from p2pfl.host.monitoring.status import PeerSummary
+from p2pfl.host.monitoring.words import listed, short
 
 __all__ = ["PeerCensus"]
 

@@ -7,9 +7,9 @@ from itertools import groupby
 from operator import attrgetter
 
 from p2pfl.group.status.pooled import MEAN, PooledResult
-from p2pfl.host.status.seat_history import SeatHistory
-from p2pfl.host.status.status import CountedMember, PooledCurve, PooledLoop, PooledPoint
-from p2pfl.host.status.words import listed
+from p2pfl.host.monitoring.seat_history import SeatHistory
+from p2pfl.host.monitoring.status import CountedMember, PooledCurve, PooledLoop, PooledPoint
+from p2pfl.host.monitoring.words import listed
 
 __all__ = ["PooledCurves"]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.atomic import whole_file
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal.json_lines import Lines, ends_within_a_line
+from p2pfl.system.atomic import whole_file
 
 __all__ = ["HISTORY", "HistoryFile", "HistoryReader"]
 

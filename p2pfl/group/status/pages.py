@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from p2pfl.group.status.board import GroupBoard
-from p2pfl.host.status.monitor import NodeMonitor
+from p2pfl.host.monitoring.monitor import NodeMonitor
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.web.websocket import WebSocketTransport
 

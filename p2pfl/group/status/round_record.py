@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Collection
 
 from p2pfl.group.calls.results import GroupState, StepResult
-from p2pfl.host.status.progress import CourseProgress
-from p2pfl.host.status.seat_history import SeatHistory
-from p2pfl.host.status.status import CurvePoint
+from p2pfl.host.monitoring.progress import CourseProgress
+from p2pfl.host.monitoring.seat_history import SeatHistory
+from p2pfl.host.monitoring.status import CurvePoint
 from p2pfl.node.events import RoundEnded, RoundStarted
 
 __all__ = ["RoundRecord", "latest_sum"]

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.status.census import PeerCensus
 from p2pfl.group.status.script import LoopEnding
-from p2pfl.host.status.answers import NO_NOISE, SUMS_SHOW
-from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
-from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
+from p2pfl.host.monitoring.answers import NO_NOISE, SUMS_SHOW
+from p2pfl.host.monitoring.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
+from p2pfl.host.monitoring.words import as_sentence, clock, counted, listed, round_of, short
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS
 
 __all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from p2pfl.host.status.status import NodeStatus, Phrase, TroubleRow
-from p2pfl.host.status.words import as_sentence, listed
+from p2pfl.host.monitoring.status import NodeStatus, Phrase, TroubleRow
+from p2pfl.host.monitoring.words import as_sentence, listed
 from p2pfl.node.node import Node
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.absences.notices import SiteAwaited

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.group.status.board import GroupBoard
-from p2pfl.host.status.saving import keep_saving
-from p2pfl.host.status.status_file import GROUP_STATUS
+from p2pfl.host.monitoring.saving import keep_saving
+from p2pfl.host.monitoring.status_file import GROUP_STATUS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
 

@@ -15,8 +15,8 @@ import numpy as np
 from torch import Tensor, nn
 
 from p2pfl.errors import require
-from p2pfl.group.local.packing import Packer, Unpacker
 from p2pfl.journal.state import State
+from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.wire.arrays import tensor_over
 
 __all__ = ["ClientState", "packed_state", "unpacked_state"]

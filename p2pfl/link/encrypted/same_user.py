@@ -28,8 +28,8 @@ class UserKey:
         try:
             secret = self._read().secret
         except (OSError, IdentityError) as error:
-            problem = f"this node cannot prove its user to others ({str(error).partition(';')[0]})"
-            raise UntrustedPeer(f"{problem}; {_CURE}") from error
+            cause = error.problem if isinstance(error, IdentityError) else error
+            raise UntrustedPeer(f"this node cannot prove its user to others ({cause}); {_CURE}") from error
         return hmac.digest(secret, peer_id.encode(), "sha256")[:16].hex()
 
     def check(self, peer_id: str, shown: object) -> None:

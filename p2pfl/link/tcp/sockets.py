@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from p2pfl.forks import forks_delayed, keep_from_children
+from p2pfl.system.forks import forks_delayed, keep_from_children
 
 __all__ = ["NodeSocket", "connect_to", "socket_for", "start_unix_server"]
 

@@ -12,12 +12,12 @@ import socket
 from contextlib import ExitStack, suppress
 
 from p2pfl.errors import LinkTruncated, PeerUnreachable
-from p2pfl.forks import keep_from_children
 from p2pfl.link.address import Address
 from p2pfl.link.base import CloseCode, error_of_close
 from p2pfl.link.tcp.congestion import ask_for_bbr
 from p2pfl.link.tcp.sockets import NodeSocket
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE, tune
+from p2pfl.system.forks import keep_from_children
 
 __all__ = ["PunchedSocket", "punch"]
 

@@ -7,8 +7,8 @@ import os
 from contextvars import Context, copy_context
 
 from p2pfl.errors import UserError
-from p2pfl.forks import keep_loop_from_children
 from p2pfl.node.flow.handling import work_for_nobody
+from p2pfl.system.forks import keep_loop_from_children
 
 __all__ = ["Home"]
 

@@ -19,7 +19,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waits.relinking import ask_across_links
-from p2pfl.offload import offload
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.payload import Payload
@@ -28,6 +27,7 @@ from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.sliced.recipe import Addend, Recipe
+from p2pfl.system.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

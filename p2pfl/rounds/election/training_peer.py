@@ -53,7 +53,6 @@ from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.relinking import ask_across_links
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.election import sliced
@@ -82,6 +81,7 @@ from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing, is_worth_slicing
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.vectors import Vector, hash_in
+from p2pfl.system.offload import offload
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, schema_bytes

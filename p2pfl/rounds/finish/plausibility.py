@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable
 import torch
 from torch import Tensor
 
-from p2pfl.offload import offload
+from p2pfl.system.offload import offload
 
 __all__ = ["Plausibility"]
 

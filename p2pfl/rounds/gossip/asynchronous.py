@@ -16,7 +16,6 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.node import consensus_distance
@@ -25,6 +24,7 @@ from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import seed_of
+from p2pfl.system.offload import offload
 from p2pfl.topology.graph import Topology
 
 __all__ = ["AsyncGossip", "Letter", "Mailbox", "async_gossip_algorithm", "mutual"]

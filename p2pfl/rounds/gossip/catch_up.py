@@ -26,11 +26,11 @@ from p2pfl.node.events import SeatEvent, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.relinking import ask_across_links
-from p2pfl.offload import offload
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.steering import steering_of
+from p2pfl.system.offload import offload
 from p2pfl.text import joined
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -15,8 +15,8 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import on_thread_if
 from p2pfl.rounds.gossip.equivocation import Pledge, Proof, SignedStatement, Witness, model_digest
+from p2pfl.system.offload import on_thread_if
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals

@@ -22,7 +22,6 @@ from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import change_by, wait_while
-from p2pfl.offload import offload
 from p2pfl.privacy.account import PlanUsed
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
@@ -32,6 +31,7 @@ from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered, steering_of
+from p2pfl.system.offload import offload
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals

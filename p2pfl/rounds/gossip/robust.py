@@ -26,7 +26,6 @@ from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.learn.import_path import taken
 from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.live_graph import LiveGraph
 from p2pfl.rounds.gossip.node import finite_models
@@ -35,6 +34,7 @@ from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.seeds import seed_of
+from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["ModelScreen", "RobustMixer", "check_robust_gossip"]
 

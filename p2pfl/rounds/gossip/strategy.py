@@ -30,7 +30,6 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Remembering, RoleState, as_tensor
 from p2pfl.rounds.client_events import StoppedEarly
 from p2pfl.rounds.common_settings import CommonSettings
@@ -45,6 +44,7 @@ from p2pfl.rounds.server.server import Best
 from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
+from p2pfl.system.offload import offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import Missing, own_weight, received_weights, topology_weights

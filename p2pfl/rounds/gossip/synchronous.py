@@ -19,7 +19,6 @@ from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.pace import hang_up
-from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.gossip.bridge import Bridge
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
@@ -31,6 +30,7 @@ from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping, averaged
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.steering import steering_of
+from p2pfl.system.offload import HUGE, offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message

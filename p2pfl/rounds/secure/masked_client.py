@@ -21,7 +21,6 @@ from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
@@ -43,6 +42,7 @@ from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
 from p2pfl.sums.vectors import chunks_hash, hash_of
+from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 

@@ -27,7 +27,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.seats import seat_of
-from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
@@ -51,6 +50,7 @@ from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, plan
+from p2pfl.system.offload import offload
 from p2pfl.text import some
 from p2pfl.wire.message import Request
 

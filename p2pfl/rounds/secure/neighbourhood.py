@@ -32,7 +32,6 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload, unhurried
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, unpack
 from p2pfl.privacy.recorded_sums import label_of
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
@@ -57,6 +56,7 @@ from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector
 from p2pfl.sums.vectors import digest, tensors_of, words_of, words_schema
+from p2pfl.system.offload import offload, unhurried
 from p2pfl.topology.mixing import mixing_matrix
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import topology_weights

@@ -11,7 +11,6 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted, PolicyError, SessionOutdated
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
-from p2pfl.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput
 from p2pfl.rounds.server.update_cache import UPDATE
@@ -23,6 +22,7 @@ from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.trees.updates import UpdateEncoding
+from p2pfl.system.offload import offload
 
 __all__ = ["PledgedUpdate"]
 

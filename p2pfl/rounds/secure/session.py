@@ -22,7 +22,6 @@ from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.noise.distributed import Distributed, DistributedGradients
-from p2pfl.offload import on_thread_if
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
@@ -42,6 +41,7 @@ from p2pfl.sums.thresholds import FEWEST_MASKED, Resilience, plan
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector, has_short_words
 from p2pfl.sums.vectors import words_schema
+from p2pfl.system.offload import on_thread_if
 from p2pfl.wire.tensor import Schema
 
 __all__ = ["SecAggContext", "SessionInput", "checked_opening", "distributed", "script_basis"]

@@ -6,7 +6,6 @@ import asyncio
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import unhurried
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
 from p2pfl.sums.masked.member import SessionPledge
@@ -15,6 +14,7 @@ from p2pfl.sums.protocols.additive import Splitter
 from p2pfl.sums.protocols.threshold_shares import Sharer
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
 from p2pfl.sums.vectors import digest, tensors_of
+from p2pfl.system.offload import unhurried
 
 __all__ = ["AdditiveTrainer", "ThresholdTrainer"]
 

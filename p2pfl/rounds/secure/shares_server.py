@@ -11,7 +11,6 @@ from functools import partial
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import unhurried
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import SecureAggregation
 from p2pfl.rounds.server.cohorts import Cohort
@@ -23,6 +22,7 @@ from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
 from p2pfl.sums.protocols.threshold_shares import Interpolator
 from p2pfl.sums.vectors import digest, words_of, words_schema
+from p2pfl.system.offload import unhurried
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec

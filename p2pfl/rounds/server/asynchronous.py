@@ -20,7 +20,6 @@ from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
-from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL, Train, Update
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.running_statistics import SentStatistics
@@ -31,6 +30,7 @@ from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.staleness import Discount, Staleness
+from p2pfl.system.offload import offload
 
 __all__ = ["OF_ROUNDS", "AsyncRoundEnd", "AsyncServer", "AsyncSettings"]
 

@@ -22,7 +22,6 @@ from p2pfl.learn.specs import TESTED
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.durable import RoundStore
@@ -34,6 +33,7 @@ from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.rounds.steering import Steering, steering_of
 from p2pfl.sums.known_hosts import KnownHosts
+from p2pfl.system.offload import offload
 from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import Tensors
 

@@ -17,12 +17,12 @@ from p2pfl.journal.certificate import Contribution
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
-from p2pfl.offload import HUGE, offload, on_thread_if
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.system.offload import HUGE, offload, on_thread_if
 from p2pfl.wire.memory import is_allocated
 
 __all__ = ["Collected", "UpdateCollector", "reduced", "reducer_of"]

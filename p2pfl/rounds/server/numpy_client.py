@@ -25,7 +25,6 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload
 from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate
@@ -33,6 +32,7 @@ from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.sums.vectors import vector_hash
+from p2pfl.system.offload import offload
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = ["ArrayTrainer", "Bfloat16ArrayTrainer"]

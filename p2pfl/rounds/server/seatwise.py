@@ -10,13 +10,13 @@ from torch import Tensor
 
 from p2pfl.aggregators.single import SingleUpdates
 from p2pfl.node.node import Node
-from p2pfl.offload import offload
 from p2pfl.rounds.messages import Evaluate, Finish, Train
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.collector import Collected, UpdateCollector
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.strategy import Seatwise
 from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.system.offload import offload
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["SeatwiseServer", "SingleAggregation"]

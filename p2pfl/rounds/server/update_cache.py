@@ -14,9 +14,9 @@ from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
-from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Update
+from p2pfl.system.offload import HUGE, offload
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["UPDATE", "UpdateCache"]

@@ -26,7 +26,6 @@ from p2pfl.node.events import AggregationFailed, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.offload import offload
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import neighborhood
@@ -44,6 +43,7 @@ from p2pfl.rounds.streaming.messages import (
     Vouched,
     WitnessSignature,
 )
+from p2pfl.system.offload import offload
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.tensor import Tensors, TensorSpec
 

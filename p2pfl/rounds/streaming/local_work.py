@@ -7,12 +7,12 @@ from torch import Tensor
 
 from p2pfl.errors import ComputeError, RemoteProtocolError
 from p2pfl.learn.training.train import FitResult
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.streaming.change_log import FragmentChange
 from p2pfl.rounds.streaming.fragments import Fragments, require_sound
 from p2pfl.rounds.streaming.messages import MAX_WORK
+from p2pfl.system.offload import offload
 
 __all__ = ["LocalWork"]
 

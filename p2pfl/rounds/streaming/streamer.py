@@ -13,7 +13,6 @@ from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import change_by
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.catch_up import Pull, Pulled, WentOnAlone, reached_by
@@ -21,6 +20,7 @@ from p2pfl.rounds.gossip.node import Gossiping, awaited_until, neighborhood
 from p2pfl.rounds.streaming.change_log import ChangeId
 from p2pfl.rounds.streaming.exchange import Announcement, ChangeExchange
 from p2pfl.rounds.streaming.local_work import LocalWork
+from p2pfl.system.offload import offload
 
 __all__ = ["EndedApart", "Streamer"]
 

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.app.course.building.derived_tables import course_table, role_columns
-from p2pfl.app.course.config import Config
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.course.building.derived_tables import course_table, role_columns
+from p2pfl.course.config import Config
+from p2pfl.course.shape import CourseShape
 from p2pfl.data.names import listed, matches
 from p2pfl.errors import P2pflError
 from p2pfl.studies.consent.coverage import excesses
@@ -27,7 +27,7 @@ from p2pfl.studies.jobs.standing_aside import StandsAside
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.federation import Federation
-from p2pfl.tables.columns.persons import persons_in
+from p2pfl.tables.variables.persons import persons_in
 
 __all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "ConsentWords", "SiteConsent", "allows_lone_categories", "consent_words"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from p2pfl.app.course.config import Config
+from p2pfl.course.config import Config
 from p2pfl.data.names import listed
 from p2pfl.studies.jobs.jobs import StudyJob, StudyProposal
 from p2pfl.studies.jobs.store import JobRecord, JobStore, StudyRecord

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from p2pfl.data.names import listed
 from p2pfl.data.site_table import Counts, Numbers
-from p2pfl.host.status.words import counted
+from p2pfl.host.monitoring.words import counted
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.runner import LocalJob
 from p2pfl.studies.rows.row_record import RowSets

@@ -6,12 +6,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.course.references import refuse_algorithm
-from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import Breach, breaches, noise_suffices, refuse
-from p2pfl.app.policy.terms_page import terms_page
+from p2pfl.course.config import Config, from_mapping
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.rules import Breach, breaches, noise_suffices, refuse
+from p2pfl.course.policy.terms_page import terms_page
+from p2pfl.course.references import refuse_algorithm
+from p2pfl.course.shape import CourseShape
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node

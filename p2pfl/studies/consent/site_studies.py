@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import Config
+from p2pfl.course.config import Config
 from p2pfl.errors import require
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.consent.coverage import covering_study, excesses

@@ -12,12 +12,12 @@ import msgspec
 import orjson
 from msgspec import Meta, Struct
 
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.course.shape import CourseShape
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 from p2pfl.formats.courses import signed_course
 from p2pfl.formats.studies import upgraded_job_text
-from p2pfl.host.status.words import counted, number
+from p2pfl.host.monitoring.words import counted, number
 
 __all__ = [
     "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "LoggedQuestion",

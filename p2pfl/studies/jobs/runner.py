@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pfl.app.course.config import Config
-from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.course.config import Config
+from p2pfl.course.policy.rules import SiteFacts
+from p2pfl.course.shape import CourseShape
 from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.policy import Policy

@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import default_tables, from_mapping
-from p2pfl.app.course.identity import completed
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.course.config import default_tables, from_mapping
+from p2pfl.course.identity import completed
+from p2pfl.course.shape import CourseShape
 from p2pfl.data.expression_syntax import Expression, parse
 from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.errors import ConfigError

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.jobs.jobs import DataOffer, SiteView, StudyJob
 from p2pfl.sums.thresholds import FEWEST_MASKED

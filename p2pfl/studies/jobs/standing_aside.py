@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from p2pfl.app.course.building.derived_tables import course_table, role_columns
-from p2pfl.app.course.config import Config, with_settings
+from p2pfl.course.building.derived_tables import course_table, role_columns
+from p2pfl.course.config import Config, with_settings
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.studies.jobs.jobs import LeftOut, StudyJob
 from p2pfl.studies.jobs.store import JobRecord
-from p2pfl.tables.columns.persons import persons_in
+from p2pfl.tables.variables.persons import persons_in
 
 __all__ = [
     "StandsAside", "check_rows", "check_unprepared", "latest", "reason_of", "reasons_of",

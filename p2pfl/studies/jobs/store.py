@@ -11,8 +11,7 @@ from typing import Any, ClassVar, TypeVar, cast
 
 import msgspec
 
-from p2pfl.app.course.run_files import SENT
-from p2pfl.atomic import sync, whole_file
+from p2pfl.course.run_files import SENT
 from p2pfl.errors import CourseError, JournalError, require
 from p2pfl.formats.door import upgraded
 from p2pfl.journal.json_lines import ends_within_a_line
@@ -21,6 +20,7 @@ from p2pfl.journal.sent_files import rotate_if_full
 from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.studies.jobs.jobs import FINAL, JobState, SignedText, SiteDecision, StudyDecision, StudyJob, StudyProposal
 from p2pfl.studies.jobs.objections import Objection
+from p2pfl.system.atomic import sync, whole_file
 
 __all__ = [
     "FORMAT",

@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.atomic import whole_file
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.errors import ConfigError, unknown
+from p2pfl.system.atomic import whole_file
 from p2pfl.text import decode_text, toml_value
 
 __all__ = ["DataDictionary", "read_dictionary", "write_dictionary"]

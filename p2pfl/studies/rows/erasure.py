@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl.app.course.model_inputs import INPUTS, WHOLE, read_inputs
-from p2pfl.app.runs.reservation import LOG
+from p2pfl.course.model_inputs import INPUTS, WHOLE, read_inputs
+from p2pfl.course.runs.reservation import LOG
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.errors import JournalError
 from p2pfl.studies.jobs.store import JobRecord, save
-from p2pfl.studies.training.plan import OUTCOME, PLAN, RUN
+from p2pfl.studies.trainings.plan import OUTCOME, PLAN, RUN
 
 __all__ = ["erase", "erase_traces"]
 

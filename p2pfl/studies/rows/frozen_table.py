@@ -16,13 +16,13 @@ from p2pfl.data.doubts import REPEATS
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
-from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.column import Column, is_of_names, is_total
-from p2pfl.data.tables.guessing import guessed_columns
-from p2pfl.data.tables.ids import repeating_id
-from p2pfl.data.tables.numerals import shown_decimal, shown_sign
-from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
-from p2pfl.data.tables.warnings import number_doubts
+from p2pfl.data.table_readers.cells import Grid
+from p2pfl.data.table_readers.column import Column, is_of_names, is_total
+from p2pfl.data.table_readers.guessing import guessed_columns
+from p2pfl.data.table_readers.ids import repeating_id
+from p2pfl.data.table_readers.numerals import shown_decimal, shown_sign
+from p2pfl.data.table_readers.ruled import has_cells, read_by_rule, ruled_grid
+from p2pfl.data.table_readers.warnings import number_doubts
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.rows.dictionary_file import DataDictionary
 

@@ -11,7 +11,7 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.names import code_name, is_number, matches
 from p2pfl.data.specs import SiteSpec
-from p2pfl.data.tables.ruled import missing_texts
+from p2pfl.data.table_readers.ruled import missing_texts
 
 __all__ = ["differing_setting"]
 

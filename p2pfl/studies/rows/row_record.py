@@ -20,8 +20,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.app.course.building.derived_tables import course_table
-from p2pfl.app.course.config import Config
+from p2pfl.course.building.derived_tables import course_table
+from p2pfl.course.config import Config
 from p2pfl.data.expression_syntax import Expression
 from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.names import matches

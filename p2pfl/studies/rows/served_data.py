@@ -13,23 +13,22 @@ import numpy as np
 from msgspec import field
 from numpy.typing import NDArray
 
-from p2pfl.app.course.building.cell_uses import with_cell_uses
-from p2pfl.app.course.building.site_tables import columns_read, reading_spec, whole_table
-from p2pfl.app.course.config import Config
-from p2pfl.app.course.permission import host_part
-from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.site_data import SiteData
-from p2pfl.app.terminal.console import Display
+from p2pfl.course.building.cell_uses import with_cell_uses
+from p2pfl.course.building.site_tables import columns_read, reading_spec, whole_table
+from p2pfl.course.config import Config
+from p2pfl.course.hosting.options import LocalData, NodeOptions
+from p2pfl.course.hosting.site_data import SiteData
+from p2pfl.course.permission import host_part
+from p2pfl.course.run_files import SITE_STATE
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.doubts import REPEATS, TOTAL, doubt_sentence
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.data.specs import OwnExport, SiteSpec
-from p2pfl.data.tables.cells import Grid, read_grid
-from p2pfl.data.tables.ids import must_be_settled
+from p2pfl.data.table_readers.cells import Grid, read_grid
+from p2pfl.data.table_readers.ids import must_be_settled
 from p2pfl.errors import ConfigError, require
-from p2pfl.host.status.words import counted
+from p2pfl.host.monitoring.words import counted
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.jobs import DataOffer
 from p2pfl.studies.jobs.store import load, save
@@ -41,6 +40,7 @@ from p2pfl.studies.rows.row_changes import RowChanges, compared
 from p2pfl.studies.rows.row_record import RowRecord, RowSets, row_sets
 from p2pfl.studies.rows.span_record import SpanRecord
 from p2pfl.studies.sites.site_file import DataRules
+from p2pfl.terminal.console import Display
 from p2pfl.text import name_key, toml_value
 
 __all__ = ["ServedData"]

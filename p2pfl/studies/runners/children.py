@@ -16,9 +16,9 @@ from p2pfl.node.node import Node
 from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.jobs.store import JobStore, save
 from p2pfl.studies.runners.training_links import LinkCarrier
-from p2pfl.studies.training.plan import LOG, OUTCOME, PLAN
-from p2pfl.studies.training.process_group import TrainingLimits, TrainingStopped, run_limited
-from p2pfl.studies.training.slots import SlotLeases
+from p2pfl.studies.trainings.plan import LOG, OUTCOME, PLAN
+from p2pfl.studies.trainings.process_group import TrainingLimits, TrainingStopped, run_limited
+from p2pfl.studies.trainings.slots import SlotLeases
 
 __all__ = ["JobChildren"]
 

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
-from p2pfl.offload import offload
 from p2pfl.studies.jobs.job_limits import MAX_SUM_SECONDS
 from p2pfl.studies.jobs.runner import LocalJob
+from p2pfl.system.offload import offload
 from p2pfl.tables.sums.added import DesignedMethod
 from p2pfl.tables.sums.engine import TableNode
 from p2pfl.tables.sums.supported import SupportedMethod

@@ -17,17 +17,17 @@ import msgspec
 
 from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, TooFewMembers, require
 from p2pfl.group.member.site import GroupOptions, JobService
-from p2pfl.group.places.job import hand_in_host
-from p2pfl.group.places.placing import stand_in, unplaced
-from p2pfl.group.places.variables import USUAL_FOLDER
 from p2pfl.privacy.host_ledgers import HostLedgers
-from p2pfl.script_loop import prefer_uvloop
+from p2pfl.script.places.job import hand_in_host
+from p2pfl.script.places.placing import stand_in, unplaced
+from p2pfl.script.places.start_up import prefer_uvloop
+from p2pfl.script.places.variables import USUAL_FOLDER
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
 from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
 from p2pfl.studies.scripts.run_warnings import WarningLog
-from p2pfl.studies.training.plan import (
+from p2pfl.studies.trainings.plan import (
     EDITED,
     FINISHED,
     LOG,
@@ -39,7 +39,7 @@ from p2pfl.studies.training.plan import (
     ScriptPlan,
     TrainingOutcome,
 )
-from p2pfl.studies.training.script_project import ProjectReader
+from p2pfl.studies.trainings.script_project import ProjectReader
 from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["host_of", "main"]

@@ -27,8 +27,8 @@ from p2pfl.studies.scripts.continuation import take_over
 from p2pfl.studies.scripts.job_pruning import mark_for_pruning
 from p2pfl.studies.scripts.published_runs import latest_points
 from p2pfl.studies.scripts.served_script import ScriptReview
-from p2pfl.studies.training.plan import FINISHED, OUTCOME, RELEASED, ScriptPlan, TrainingOutcome
-from p2pfl.studies.training.process_group import TrainingStopped
+from p2pfl.studies.trainings.plan import FINISHED, OUTCOME, RELEASED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.trainings.process_group import TrainingStopped
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

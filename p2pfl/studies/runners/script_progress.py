@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from p2pfl.errors import ConfigError, CourseError, LinkError, RemoteError
-from p2pfl.host.status.status_file import GROUP_STATUS, read_status
+from p2pfl.host.monitoring.status_file import GROUP_STATUS, read_status
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
@@ -17,7 +17,7 @@ from p2pfl.studies.jobs.store import JobRecord, JobStore, load, save
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.training_links import CHILD
 from p2pfl.studies.scripts.run_warnings import MOST_WARNINGS, RunWarning, stored_warnings
-from p2pfl.studies.training.plan import OUTCOME, WARNINGS
+from p2pfl.studies.trainings.plan import OUTCOME, WARNINGS
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

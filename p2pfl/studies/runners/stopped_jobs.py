@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.runs.fetched_scripts import fetched_runs
+from p2pfl.course.runs.fetched_scripts import fetched_runs
 from p2pfl.errors import CourseError, LinkError, RemoteError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -23,8 +23,8 @@ from p2pfl.studies.scripts.continuation import continuation_of
 from p2pfl.studies.scripts.job_runs import require_run
 from p2pfl.studies.scripts.published_runs import publish_runs, steps_in
 from p2pfl.studies.sites.federation import Federation
-from p2pfl.studies.training.plan import PLAN, PUBLISHED, REMOVED, ScriptPlan, TrainingOutcome
-from p2pfl.studies.training.published import download
+from p2pfl.studies.trainings.plan import PLAN, PUBLISHED, REMOVED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.trainings.published import download
 from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -8,13 +8,13 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.derived_tables import role_columns
-from p2pfl.app.course.config import Config, with_settings
-from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs
-from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.building.derived_tables import role_columns
+from p2pfl.course.config import Config, with_settings
+from p2pfl.course.model_inputs import INPUTS, WHOLE, ModelInputs
+from p2pfl.course.policy.rules import SiteFacts
+from p2pfl.course.shape import CourseShape
 from p2pfl.data.names import matches
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import SiteSpec

@@ -11,14 +11,13 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.permission import host_part
-from p2pfl.app.course.references import refuse_algorithm
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.service.process import NodeProcess, run_program
-from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.terminal.exit_codes import exit_of, leaving
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.node_process.process import NodeProcess, run_program
+from p2pfl.course.hosting.options import LocalData, NodeOptions
+from p2pfl.course.hosting.trainer_node import TrainerNode
+from p2pfl.course.permission import host_part
+from p2pfl.course.references import refuse_algorithm
+from p2pfl.course.runs.run_folder import RunFolder
 from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.node.events import Event, Observer
@@ -26,8 +25,9 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.finish.events import ModelAgreed
 from p2pfl.studies.jobs.store import save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport, seat_address
-from p2pfl.studies.training.plan import AGREED, KEY, OUTCOME, PLAN, RUN, TrainingOutcome, TrainingPlan
-from p2pfl.studies.training.published import publish
+from p2pfl.studies.trainings.plan import AGREED, KEY, OUTCOME, PLAN, RUN, TrainingOutcome, TrainingPlan
+from p2pfl.studies.trainings.published import publish
+from p2pfl.terminal.exit_codes import exit_of, leaving
 
 __all__ = ["main"]
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.building.default_masks import with_masks
-from p2pfl.app.course.config import Config, from_mapping, with_settings
-from p2pfl.app.course.run_files import REPORT
-from p2pfl.app.course.shape import OWN_MODEL, CourseShape
-from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.course.building.default_masks import with_masks
+from p2pfl.course.config import Config, from_mapping, with_settings
+from p2pfl.course.policy.rules import SiteFacts
+from p2pfl.course.run_files import REPORT
+from p2pfl.course.shape import OWN_MODEL, CourseShape
 from p2pfl.crypto.identity import Identity
 from p2pfl.data.names import matches
 from p2pfl.data.specs import SiteSpec
@@ -27,9 +27,9 @@ from p2pfl.studies.jobs.store import JobStore
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.scripts.job_runs import require_run
-from p2pfl.studies.training.plan import KEY, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
-from p2pfl.studies.training.published import FetchPart, FilePart, download, read_part
-from p2pfl.studies.training.slots import LEASE_SECONDS
+from p2pfl.studies.trainings.plan import KEY, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
+from p2pfl.studies.trainings.published import FetchPart, FilePart, download, read_part
+from p2pfl.studies.trainings.slots import LEASE_SECONDS
 from p2pfl.text import plain
 from p2pfl.wire.reveals import Reveals
 

@@ -26,7 +26,7 @@ from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.studies.sites.control import socket_address
-from p2pfl.studies.training.plan import CHILD
+from p2pfl.studies.trainings.plan import CHILD
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

@@ -10,13 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.atomic import sync
 from p2pfl.errors import ConfigError, CourseError, JournalError
 from p2pfl.studies.consent.review import OpenRefusal
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
 from p2pfl.studies.jobs.store import JobRecord
-from p2pfl.studies.training.plan import CHILD, KEY, OUTCOME, REMOVED
+from p2pfl.studies.trainings.plan import CHILD, KEY, OUTCOME, REMOVED
+from p2pfl.system.atomic import sync
 
 __all__ = ["Continuation", "continuation_of", "review_continuation", "take_over"]
 

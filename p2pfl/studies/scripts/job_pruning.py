@@ -10,7 +10,7 @@ from p2pfl.errors import JournalError
 from p2pfl.group.member.pruning import prune_run
 from p2pfl.group.member.stored_runs import stored_runs
 from p2pfl.studies.jobs.store import JobRecord, JobStore, save
-from p2pfl.studies.training.plan import CHILD, REMOVED, UNPRUNED
+from p2pfl.studies.trainings.plan import CHILD, REMOVED, UNPRUNED
 
 __all__ = ["mark_for_pruning", "prune_ended_jobs"]
 

@@ -10,17 +10,17 @@ from p2pfl.errors import CourseError
 from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.store import JobRecord, read_records, save
 from p2pfl.studies.scripts.published_runs import latest_points
-from p2pfl.studies.training.plan import CHILD, PUBLISHED, REMOVED
+from p2pfl.studies.trainings.plan import CHILD, PUBLISHED, REMOVED
 
-__all__ = ["StoredJobRun", "job_runs_in", "require_run"]
+__all__ = ["JobRun", "job_runs_in", "require_run"]
 
 # All else is small and stays: the records of what has left the site, and the votes and pledges that bind it.
 _OF_A_RUN = ("kept-held-*", "older-model-*", "*local-state-*", "group.history.jsonl")
 
 
 @dataclass(frozen=True, slots=True)
-class StoredJobRun:
-    """The `JobRun` of a record."""
+class JobRun:
+    """What a site keeps of the run of a script's job."""
 
     record: JobRecord
 
@@ -52,10 +52,10 @@ class StoredJobRun:
             shutil.rmtree(self.folder / PUBLISHED)
 
 
-def job_runs_in(state: Path) -> list[StoredJobRun]:
+def job_runs_in(state: Path) -> list[JobRun]:
     """`state`: the folder of a service's JobStore. Raises JournalError."""
     records = read_records(state / "jobs", JobRecord).values()
-    return [StoredJobRun(record) for record in records if is_script(record.job.tables)]
+    return [JobRun(record) for record in records if is_script(record.job.tables)]
 
 
 def require_run(record: JobRecord, site: str) -> None:

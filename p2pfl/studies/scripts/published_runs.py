@@ -9,18 +9,18 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.run_files import MODEL, REPORT
-from p2pfl.app.inference.group_model import StoredModel, stored_model
-from p2pfl.app.runs.fetched_scripts import FetchedScript
-from p2pfl.app.runs.group_runs import rows_of_history
+from p2pfl.course.run_files import MODEL, REPORT
+from p2pfl.course.runs.fetched_scripts import FetchedScript
+from p2pfl.course.runs.group_runs import rows_of_history
 from p2pfl.errors import ConfigError
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.journal.state import tensors_file
+from p2pfl.script.stored.group_model import StoredModel, stored_model
 from p2pfl.studies.jobs.jobs import PooledRound
 from p2pfl.studies.jobs.store import save
-from p2pfl.studies.training.plan import ScriptPlan, TrainingOutcome
-from p2pfl.studies.training.published import ROUNDS, fingerprint
+from p2pfl.studies.trainings.plan import ScriptPlan, TrainingOutcome
+from p2pfl.studies.trainings.published import ROUNDS, fingerprint
 
 __all__ = ["has_ended_its_loops", "latest_points", "publish_runs", "steps_in"]
 

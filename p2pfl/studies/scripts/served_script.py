@@ -12,8 +12,8 @@ from pathlib import Path
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.calls.commits import RESILIENCE
 from p2pfl.group.member.site_rules import checked_policy
-from p2pfl.group.places.site_policy import policy_file, site_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.script.places.site_policy import policy_file, site_policy
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
 from p2pfl.studies.jobs.jobs import DataOffer, StudyJob
 from p2pfl.studies.jobs.objections import Objection
@@ -23,8 +23,8 @@ from p2pfl.studies.scripts.job_policy import JobPolicy, stricter_policy
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
-from p2pfl.studies.training.plan import EDITED
-from p2pfl.studies.training.script_project import JOB_MARK, ProjectReader, ScriptProject, digest_of_file, locate_module
+from p2pfl.studies.trainings.plan import EDITED
+from p2pfl.studies.trainings.script_project import JOB_MARK, ProjectReader, ScriptProject, digest_of_file, locate_module
 from p2pfl.sums.minimums import ALL_SITES
 from p2pfl.sums.thresholds import plan
 from p2pfl.text import shell_word

@@ -17,10 +17,10 @@ from urllib.parse import urlencode
 import msgspec
 from aiohttp import hdrs, web
 
-from p2pfl.app.status.html_page import document
+from p2pfl.course.status.html_page import document
 from p2pfl.errors import P2pflError
-from p2pfl.host.status.page import common_style, source_hash
-from p2pfl.host.status.routes import PAGE_HEADERS, is_from_own_user
+from p2pfl.host.monitoring.page import common_style, source_hash
+from p2pfl.host.monitoring.routes import PAGE_HEADERS, is_from_own_user
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address
 from p2pfl.link.web.pages import PagePort, Pages, refusal

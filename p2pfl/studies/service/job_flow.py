@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.course.shape import CourseShape
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, P2pflError, PolicyError, require
 from p2pfl.group.member.stored_runs import stored_runs
@@ -52,8 +52,8 @@ from p2pfl.studies.scripts.served_script import ScriptReview, ServedScript
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.sites.federation import Federation
-from p2pfl.studies.training.plan import EDITED
-from p2pfl.studies.training.process_group import TrainingStopped
+from p2pfl.studies.trainings.plan import EDITED
+from p2pfl.studies.trainings.process_group import TrainingStopped
 
 __all__ = ["JobFlow", "SiteParts"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.fetched_scripts import ScriptOrigin
+from p2pfl.course.runs.fetched_scripts import ScriptOrigin
+from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError
 from p2pfl.studies.consent.consent import consent_words
 from p2pfl.studies.consent.site_studies import SiteStudies

@@ -14,16 +14,16 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.service.newcomer_port import open_port
-from p2pfl.app.host.service.process import NodeProcess
-from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.app.host.service.site_access import access_of
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.node_process.newcomer_port import open_port
+from p2pfl.course.hosting.node_process.process import NodeProcess
+from p2pfl.course.hosting.node_process.process_options import ProcessOptions
+from p2pfl.course.hosting.node_process.site_access import access_of
 from p2pfl.errors import P2pflError, UserError, require
-from p2pfl.group.places.site_policy import site_policy
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.link.tcp.sockets import start_unix_server
+from p2pfl.script.places.site_policy import site_policy
 from p2pfl.studies.jobs.jobs import JobView
 from p2pfl.studies.service.approval_page import approval_page
 from p2pfl.studies.service.service import SiteService

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.fetched_scripts import ScriptOrigin
+from p2pfl.course.run_files import SITE_STATE
+from p2pfl.course.runs.fetched_scripts import ScriptOrigin
+from p2pfl.course.shape import CourseShape
 from p2pfl.errors import CourseError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.studies.consent.consent import SiteConsent

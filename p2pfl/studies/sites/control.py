@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from p2pfl.app.course.run_files import REPORT, SITE_STATE
-from p2pfl.app.runs.fetched_scripts import ScriptOrigin, fetched_runs, fetched_script
+from p2pfl.course.run_files import REPORT, SITE_STATE
+from p2pfl.course.runs.fetched_scripts import ScriptOrigin, fetched_runs, fetched_script
 from p2pfl.errors import ConfigError, CourseError, require_posix
 from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PooledRound, PublishedData, SiteView
 from p2pfl.studies.jobs.script_request import SCRIPT

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.course.catalogue import CATALOGUE
 from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.studies.jobs.jobs import MAX_PURPOSE, DataOffer, StudyProposal, local_time

@@ -11,8 +11,7 @@ from typing import Any, TypeVar, get_type_hints
 
 import msgspec
 
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.atomic import whole_file
+from p2pfl.course.catalogue import CATALOGUE
 from p2pfl.crypto.identity import checked_id, named_ids
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
@@ -21,8 +20,9 @@ from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy, rule_name
 from p2pfl.studies.sites.script_arguments import argument_rules
-from p2pfl.studies.training.process_group import TrainingLimits
-from p2pfl.studies.training.script_project import JOB_MARK
+from p2pfl.studies.trainings.process_group import TrainingLimits
+from p2pfl.studies.trainings.script_project import JOB_MARK
+from p2pfl.system.atomic import whole_file
 from p2pfl.text import decode_text, toml_value
 
 __all__ = ["SITE_FILE", "DataRules", "MemberRules", "ScriptRules", "SiteFile", "add_data", "read_site_file"]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfl.atomic import whole_file
 from p2pfl.journal.owned import make_owned_folder
+from p2pfl.system.atomic import whole_file
 
 __all__ = ["OWN", "read_left_out", "store_left_out"]
 

@@ -100,7 +100,7 @@ class SiteAwaited(Note):
     @property
     def words(self) -> str:
         """The sites, the reason and the ways on, to follow "waits for"."""
-        return self.sentence.removeprefix(f"{self.step} waits for ")
+        return f"{joined(self.sites)}, since {self.reason}. {self.advice} {self.command}".rstrip()
 
     def __str__(self) -> str:
         return self.sentence

@@ -8,8 +8,8 @@ The node itself may be one of the sites; its contributor then answers without a 
 the sites' keys, and so does one that finds a site restarted. Every other sum takes one round trip. A site that is lost,
 or not ready, is awaited without a limit. Among peers, each site has an adder, and all get the same totals.
 
-A host sends only the kinds of messages that app/policy/disclosures.py lists for its course: POOLED for questions, and
-MASKED_SUMS, PLAIN_SUMS or SITE_NOTE for answers.
+A host sends only the kinds of messages that course/policy/disclosures.py lists for its course: POOLED for questions,
+and MASKED_SUMS, PLAIN_SUMS or SITE_NOTE for answers.
 """
 
 from __future__ import annotations

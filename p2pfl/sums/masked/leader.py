@@ -18,7 +18,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
-from p2pfl.offload import unhurried
 from p2pfl.sums.cover import may_expose, split_off_cover
 from p2pfl.sums.masked.messages import (
     Confirm,
@@ -42,6 +41,7 @@ from p2pfl.sums.sliced.recipe import Recipe, SlicePlan
 from p2pfl.sums.sliced.slicer import Addend
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import digest, hash_in, words_of, words_schema
+from p2pfl.system.offload import unhurried
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 

@@ -19,7 +19,6 @@ from p2pfl.errors import AggregationAborted, ConfigError, JournalError, SessionO
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import unhurried
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.messages import (
@@ -44,6 +43,7 @@ from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
 from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import masked_hasher, tensors_of, words_schema
+from p2pfl.system.offload import unhurried
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
 

@@ -11,12 +11,12 @@ import numpy as np
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.node.node import Node
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, addends_hash, adds_up, checksum, packed_cuts
 from p2pfl.sums.sliced.packing import empty_vector
 from p2pfl.sums.sliced.recipe import Addend, Slice
 from p2pfl.sums.sliced.space import WordSpace
 from p2pfl.sums.vectors import Vector
+from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["CheckedSum", "SlicePart", "SumProof", "id_at", "is_intact", "is_signed", "signed_part"]
 

@@ -32,7 +32,6 @@ from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import Change, waiting_for_others
 from p2pfl.node.waits.deadlines import meet_within
 from p2pfl.node.waits.relinking import LastingAnswer, ask_across_links
-from p2pfl.offload import offload
 from p2pfl.sums.sliced.checksums import MOST_SLICES, KeptUpdate, SignedChecksums, addends_hash
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.head_start import HeadStart
@@ -49,6 +48,7 @@ from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
 from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, SumProof, is_intact, signed_part
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_of
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
+from p2pfl.system.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import DType, Tensors
 

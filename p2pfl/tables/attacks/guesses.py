@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.regression.estimates import Term
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = ["Guess", "Span", "alone", "checked", "near", "row_of", "spans_of"]
 

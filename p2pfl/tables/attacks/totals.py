@@ -20,7 +20,6 @@ from p2pfl.data.site_table import Numbers
 from p2pfl.sums.protocols.exact import Total
 from p2pfl.tables.attacks.guesses import Guess, Span, alone, near, row_of, spans_of
 from p2pfl.tables.attacks.trees import HeardLevel, HistogramReader, cell_spans
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.methods.noisy.clusters import FACTORS, SumClusters
 from p2pfl.tables.methods.noisy.public import ListedMethod
 from p2pfl.tables.methods.noisy.regression import PARTS, SumStep
@@ -36,6 +35,7 @@ from p2pfl.tables.regression.newton import Curvature
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals
 from p2pfl.tables.sums.method import Question
 from p2pfl.tables.sums.noisy import NoisyMethod
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = ["HeardTotal", "cluster_guesses", "guesses_of", "noisy_guesses", "regression_guesses"]
 

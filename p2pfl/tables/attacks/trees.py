@@ -19,10 +19,10 @@ from numpy.typing import NDArray
 from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.learn.columns.tree_objectives import ONE
 from p2pfl.tables.attacks.guesses import Guess, Span, near, spans_of
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.tree_sites import TreeQuestion
 from p2pfl.tables.models.binned_rows import TreeNodes, layout_of
 from p2pfl.tables.models.tree_model import GrownTrees, TreeTask
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["HeardLevel", "HistogramReader", "cell_spans"]
 

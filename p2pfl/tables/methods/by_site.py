@@ -15,7 +15,6 @@ from p2pfl.data.names import listed, matches, value_key
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Total
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.preparing import PreparedMethod
 from p2pfl.tables.methods.regressing import FitQuestion, RegressionSettings
 from p2pfl.tables.methods.totals import decoded
@@ -23,6 +22,7 @@ from p2pfl.tables.regression.estimates import CoxResult, GlmResult
 from p2pfl.tables.regression.meta_analysis import SiteEstimate, TermBySite, random_effects
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question, UnmaskedAnswer, run_alone
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["FittedBySite"]
 

@@ -29,12 +29,6 @@ from p2pfl.data.changes import DataChange
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import CourseError, require
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design
-from p2pfl.tables.columns.follow_up import FollowUp
-from p2pfl.tables.columns.measuring import concordance_quality, event_units, ranking_totals
-from p2pfl.tables.columns.persons import person_sums, persons_in
-from p2pfl.tables.columns.portable import gram, portable_log, product
-from p2pfl.tables.columns.weights import check_scale
 from p2pfl.tables.methods.cluster_notes import cluster_notes
 from p2pfl.tables.methods.designs import at_risk
 from p2pfl.tables.methods.knots import FittedWithKnots
@@ -50,6 +44,12 @@ from p2pfl.tables.regression.risk_sets import Hazards, RiskRows, RiskSets, own_c
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals, octave_counts
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question
+from p2pfl.tables.variables.design import Design
+from p2pfl.tables.variables.follow_up import FollowUp
+from p2pfl.tables.variables.measuring import concordance_quality, event_units, ranking_totals
+from p2pfl.tables.variables.persons import person_sums, persons_in
+from p2pfl.tables.variables.portable import gram, portable_log, product
+from p2pfl.tables.variables.weights import check_scale
 
 __all__ = ["COX", "CoxLearner", "CoxSettings"]
 

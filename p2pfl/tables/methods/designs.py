@@ -10,13 +10,13 @@ from numpy.typing import NDArray
 
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
-from p2pfl.tables.columns.design import Design
-from p2pfl.tables.columns.follow_up import FollowUp
-from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.questions import Enquiry
 from p2pfl.tables.regression.estimates import Term
 from p2pfl.tables.summary.description import REST
 from p2pfl.tables.sums.added import AddedBlock, AddedRows, check_cells
+from p2pfl.tables.variables.design import Design
+from p2pfl.tables.variables.follow_up import FollowUp
+from p2pfl.tables.variables.persons import persons_at
 
 __all__ = ["at_risk", "group_blocks", "model_rows", "summary_rows"]
 

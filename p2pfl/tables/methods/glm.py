@@ -18,10 +18,6 @@ from p2pfl.data.names import listed
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError, require
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design
-from p2pfl.tables.columns.measuring import pooled_quality, quality_totals, quality_units
-from p2pfl.tables.columns.persons import person_sums
-from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log
 from p2pfl.tables.methods.cluster_notes import cluster_notes
 from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.noisy.regression import NoisyGlm
@@ -40,6 +36,10 @@ from p2pfl.tables.regression.estimates import (
 )
 from p2pfl.tables.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.tables.sums.method import Question
+from p2pfl.tables.variables.design import Design
+from p2pfl.tables.variables.measuring import pooled_quality, quality_totals, quality_units
+from p2pfl.tables.variables.persons import person_sums
+from p2pfl.tables.variables.portable import combined, gram, portable_exp, portable_log
 
 __all__ = ["GLM", "GlmLearner", "GlmSettings"]
 

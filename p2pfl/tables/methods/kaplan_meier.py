@@ -24,9 +24,6 @@ from p2pfl.data.names import listed, places_of
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design, Feature
-from p2pfl.tables.columns.persons import PERSON, persons_in
-from p2pfl.tables.columns.weights import check_scale, check_spread, check_weights, loads_of
 from p2pfl.tables.methods.designs import group_blocks
 from p2pfl.tables.methods.noisy.survival import NoisyCurves
 from p2pfl.tables.methods.outcomes import (
@@ -52,6 +49,9 @@ from p2pfl.tables.regression.weighted_survival import CellWeights
 from p2pfl.tables.results.layout import ticks
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question
+from p2pfl.tables.variables.design import Design, Feature
+from p2pfl.tables.variables.persons import PERSON, persons_in
+from p2pfl.tables.variables.weights import check_scale, check_spread, check_weights, loads_of
 
 __all__ = ["KAPLAN_MEIER", "KaplanMeierLearner", "KaplanMeierSettings"]
 

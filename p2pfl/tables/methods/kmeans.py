@@ -19,13 +19,13 @@ from p2pfl.bounds import bounded
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design, Feature
-from p2pfl.tables.columns.persons import persons_at
-from p2pfl.tables.columns.products import exact_squares
 from p2pfl.tables.methods.noisy.clusters import NoisyLloyd
 from p2pfl.tables.methods.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.tables.models.clusters import Clusters, first_centres, nearest, points_of
 from p2pfl.tables.sums.method import Question, TableSettings
+from p2pfl.tables.variables.design import Design, Feature
+from p2pfl.tables.variables.persons import persons_at
+from p2pfl.tables.variables.products import exact_squares
 
 __all__ = ["KMEANS", "KmeansSettings", "Lloyd"]
 

@@ -24,13 +24,13 @@ from p2pfl.data.expressions.splines import b_spline, natural_spline
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.distribution import cells_of, octave_edges, roundest
-from p2pfl.tables.columns.persons import PERSON, Persons, shares_at
 from p2pfl.tables.methods.by_site import FittedBySite
 from p2pfl.tables.methods.questions import SiteNames
 from p2pfl.tables.methods.totals import decoded
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question, UnmaskedAnswer
+from p2pfl.tables.variables.distribution import cells_of, octave_edges, roundest
+from p2pfl.tables.variables.persons import PERSON, Persons, shares_at
 
 __all__ = ["FittedWithKnots"]
 

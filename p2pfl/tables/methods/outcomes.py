@@ -11,9 +11,9 @@ from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.data.names import listed, one_spelling, places_of
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError, require
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.preparing import TableLearner
 from p2pfl.tables.sums.method import TableSettings
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_times", "check_two_values"]
 

@@ -35,9 +35,6 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design, Feature, is_stratum
-from p2pfl.tables.columns.distribution import even_cuts
-from p2pfl.tables.columns.persons import PERSON, persons_in
 from p2pfl.tables.methods.codings import (
     check_coding,
     check_column_names,
@@ -67,6 +64,9 @@ from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.engine import table_algorithm
 from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
 from p2pfl.tables.sums.noisy import BoundedMethod
+from p2pfl.tables.variables.design import Design, Feature, is_stratum
+from p2pfl.tables.variables.distribution import even_cuts
+from p2pfl.tables.variables.persons import PERSON, persons_in
 from p2pfl.text import name_key
 
 __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]

@@ -11,11 +11,11 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.data.site_table import Counts
-from p2pfl.tables.columns.distribution import cells_of, even_bins, merged_bins, quantile, upper_edge
-from p2pfl.tables.columns.persons import PERSON, backed
-from p2pfl.tables.columns.small_cells import HIDDEN, Count, hidden_cells, is_small, outlying, partner_of, shown_count
 from p2pfl.tables.methods.questions import OF_PERSONS, AskedColumn
 from p2pfl.tables.summary.description import QUANTILES, ColumnPart, ColumnStatistics, SiteStatistics, SiteSummary
+from p2pfl.tables.variables.distribution import cells_of, even_bins, merged_bins, quantile, upper_edge
+from p2pfl.tables.variables.persons import PERSON, backed
+from p2pfl.tables.variables.small_cells import HIDDEN, Count, hidden_cells, is_small, outlying, partner_of, shown_count
 
 __all__ = [
     "ColumnTotals", "cells_and_shares", "column_notes", "compare_groups", "hide_across_sites", "published",

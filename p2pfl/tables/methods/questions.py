@@ -16,11 +16,11 @@ from p2pfl.data.names import matches, one_spelling, places_of, value_key
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, exact_sum
-from p2pfl.tables.columns.distribution import CELLS, cell_edges, cells_of, octave_edges
-from p2pfl.tables.columns.persons import PERSON, Persons, backed, persons_at, persons_in, row_shares, shares_at
-from p2pfl.tables.columns.products import exact_products, exact_squares
-from p2pfl.tables.columns.small_cells import HIDDEN, is_small, outlying, shown_count
 from p2pfl.tables.summary.description import SiteStatistics, SiteSummary
+from p2pfl.tables.variables.distribution import CELLS, cell_edges, cells_of, octave_edges
+from p2pfl.tables.variables.persons import PERSON, Persons, backed, persons_at, persons_in, row_shares, shares_at
+from p2pfl.tables.variables.products import exact_products, exact_squares
+from p2pfl.tables.variables.small_cells import HIDDEN, is_small, outlying, shown_count
 
 __all__ = [
     "MAX_CATEGORIES", "MAX_GROUPS", "OF_OCTAVES", "OF_PERSONS", "AskedColumn", "Enquiry", "NamedColumn", "SiteNames",

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, selected_rows, usual_values
+from p2pfl.tables.variables.persons import persons_at
 
 __all__ = ["ALLOW", "COUNTING", "RareCells", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
 

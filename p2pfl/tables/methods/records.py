@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pfl.data.changes import DataChange, DataRecord
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.regression.time_grid import TimeGrid
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["OF_DROPPED", "counted", "other_values", "rounded_times", "sentences"]
 

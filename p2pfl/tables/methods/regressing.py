@@ -31,12 +31,6 @@ from p2pfl.data.names import listed
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design, Feature
-from p2pfl.tables.columns.measuring import related_rows
-from p2pfl.tables.columns.persons import Persons, backed, persons_in
-from p2pfl.tables.columns.portable import combined
-from p2pfl.tables.columns.small_cells import coarse, is_small
-from p2pfl.tables.columns.weights import check_weights
 from p2pfl.tables.methods.designs import model_rows
 from p2pfl.tables.methods.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.tables.methods.questions import OF_PERSONS
@@ -49,6 +43,12 @@ from p2pfl.tables.regression.risk_sets import Hazards, RiskSets
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals
 from p2pfl.tables.sums.added import AddedRows, check_cells
 from p2pfl.tables.sums.method import Question
+from p2pfl.tables.variables.design import Design, Feature
+from p2pfl.tables.variables.measuring import related_rows
+from p2pfl.tables.variables.persons import Persons, backed, persons_in
+from p2pfl.tables.variables.portable import combined
+from p2pfl.tables.variables.small_cells import coarse, is_small
+from p2pfl.tables.variables.weights import check_weights
 
 __all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings"]
 

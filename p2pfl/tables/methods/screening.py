@@ -17,10 +17,10 @@ import numpy as np
 
 from p2pfl.data.site_table import SiteTable
 from p2pfl.sums.protocols.exact import Summand, Total, exact_sum
-from p2pfl.tables.columns.persons import persons_in
-from p2pfl.tables.columns.small_cells import FAR, coarse, outlying
 from p2pfl.tables.methods.questions import Enquiry, selected_rows
 from p2pfl.tables.methods.totals import KnownTotals
+from p2pfl.tables.variables.persons import persons_in
+from p2pfl.tables.variables.small_cells import FAR, coarse, outlying
 
 __all__ = ["SCREENING", "screening_summand", "take_screening"]
 

@@ -26,7 +26,6 @@ from p2pfl.data.site_table import SiteTable
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.weights import check_weights
 from p2pfl.tables.methods.codings import compared_inputs, naming_notes
 from p2pfl.tables.methods.designs import summary_rows
 from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
@@ -73,6 +72,7 @@ from p2pfl.tables.summary.description import REST, ColumnStatistics, SiteStatist
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.engine import table_algorithm
 from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
+from p2pfl.tables.variables.weights import check_weights
 from p2pfl.text import name_key
 
 __all__ = ["STATISTICS", "Describing", "StatisticsSettings"]

@@ -15,11 +15,11 @@ from p2pfl.data.names import matches, places_of
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.levels import united_values
 from p2pfl.tables.methods.questions import MAX_CATEGORIES, AskedColumn, Enquiry, NamedColumn, SiteNames
 from p2pfl.tables.methods.totals import KnownTotals, decoded
 from p2pfl.tables.sums.method import UnmaskedAnswer
+from p2pfl.tables.variables.persons import persons_at
 from p2pfl.text import name_key
 
 __all__ = ["ask_levels", "level_summand", "open_levels", "take_levels"]

@@ -14,11 +14,11 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.errors import CourseError
-from p2pfl.tables.columns.follow_up import FollowUp
-from p2pfl.tables.columns.persons import PERSON, Persons, person_sums, row_shares
-from p2pfl.tables.columns.weights import dominated
 from p2pfl.tables.regression.estimates import Term
 from p2pfl.tables.regression.newton import symmetric, upper_half
+from p2pfl.tables.variables.follow_up import FollowUp
+from p2pfl.tables.variables.persons import PERSON, Persons, person_sums, row_shares
+from p2pfl.tables.variables.weights import dominated
 
 __all__ = [
     "check_compared",

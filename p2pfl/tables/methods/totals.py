@@ -18,8 +18,6 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Total
-from p2pfl.tables.columns.distribution import knots_of
-from p2pfl.tables.columns.persons import PERSON
 from p2pfl.tables.methods.levels import check_codes, united_values
 from p2pfl.tables.methods.publishing import ColumnTotals
 from p2pfl.tables.methods.questions import (
@@ -33,6 +31,8 @@ from p2pfl.tables.methods.questions import (
     SiteNames,
 )
 from p2pfl.tables.sums.method import Question, TableMethod, UnmaskedAnswer
+from p2pfl.tables.variables.distribution import knots_of
+from p2pfl.tables.variables.persons import PERSON
 from p2pfl.text import one_line
 
 __all__ = [

@@ -22,10 +22,6 @@ from p2pfl.learn.columns.tree_growing import BinLayout, LevelSplits, SplitRules,
 from p2pfl.learn.columns.tree_objectives import ONE
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.columns.design import Design, Feature
-from p2pfl.tables.columns.measuring import pooled_quality
-from p2pfl.tables.columns.persons import PERSON
-from p2pfl.tables.columns.small_cells import is_small
 from p2pfl.tables.methods.preparing import TableLearner, Wanted
 from p2pfl.tables.methods.tree_sites import (
     DEEPEST,
@@ -41,6 +37,10 @@ from p2pfl.tables.methods.tree_sites import (
 from p2pfl.tables.models.binned_rows import layout_of
 from p2pfl.tables.models.tree_model import MAX_DEPTH, GrownTrees, TreeEnsemble, TreeTask
 from p2pfl.tables.sums.method import Question
+from p2pfl.tables.variables.design import Design, Feature
+from p2pfl.tables.variables.measuring import pooled_quality
+from p2pfl.tables.variables.persons import PERSON
+from p2pfl.tables.variables.small_cells import is_small
 
 __all__ = ["TreeLearner"]
 

@@ -23,11 +23,11 @@ from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.tree_growing import histograms
 from p2pfl.learn.columns.tree_objectives import FRACTION_BITS, TreeObjective
 from p2pfl.sums.protocols.exact import Summand, exact_sum
-from p2pfl.tables.columns.measuring import quality_totals, quality_units, related_rows
-from p2pfl.tables.columns.persons import persons_in, row_shares
 from p2pfl.tables.models.binned_rows import TreeNodes, binned_cells, held_rows, keys_of, layout_of
 from p2pfl.tables.models.tree_model import MAX_DEPTH, GrownTrees, TreeTask
 from p2pfl.tables.sums.method import TableSettings
+from p2pfl.tables.variables.measuring import quality_totals, quality_units, related_rows
+from p2pfl.tables.variables.persons import persons_in, row_shares
 
 __all__ = [
     "DEEPEST", "MAX_BATCH", "MAX_CELLS", "USUAL_BINS", "USUAL_DEPTH", "TreeQuestion", "TreeSettings", "TreeSite",

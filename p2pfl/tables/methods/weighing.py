@@ -19,15 +19,15 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total, exact_sum
-from p2pfl.tables.columns.distribution import cells_of, roundest
-from p2pfl.tables.columns.persons import PERSON, persons_in
-from p2pfl.tables.columns.small_cells import hidden_cells, is_small, partner_of
-from p2pfl.tables.columns.weights import check_scale, check_spread, dominated, loads_of
 from p2pfl.tables.methods.publishing import ColumnTotals, cells_and_shares
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, selected_rows
 from p2pfl.tables.methods.records import OF_DROPPED, counted
 from p2pfl.tables.methods.totals import KnownTotals
 from p2pfl.tables.summary.description import QUANTILES, ColumnStatistics
+from p2pfl.tables.variables.distribution import cells_of, roundest
+from p2pfl.tables.variables.persons import PERSON, persons_in
+from p2pfl.tables.variables.small_cells import hidden_cells, is_small, partner_of
+from p2pfl.tables.variables.weights import check_scale, check_spread, dominated, loads_of
 
 __all__ = ["group_weights", "positive_rows", "take_weights", "weigh", "weighted_summand", "weights_in"]
 

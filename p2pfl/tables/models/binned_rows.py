@@ -9,7 +9,7 @@ from p2pfl.data.draws import row_keys
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins
-from p2pfl.tables.columns.design import Design, Feature
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = ["TreeNodes", "binned_cells", "held_rows", "keys_of", "layout_of"]
 

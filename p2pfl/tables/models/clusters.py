@@ -8,10 +8,10 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
-from p2pfl.host.status.elements import TextTable
-from p2pfl.tables.columns.design import Design
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.tables.results.method_result import Sheet, TableModel
 from p2pfl.tables.results.shown import ShownResult, worded
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["Clusters", "first_centres", "nearest", "points_of", "term_scales"]
 

@@ -9,14 +9,14 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from p2pfl.data.site_table import Numbers, SiteTable
-from p2pfl.host.status.elements import TextTable
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.learn.columns.tree_growing import BinLayout, importance
 from p2pfl.learn.columns.tree_objectives import TreeObjective
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.models.binned_rows import TreeNodes, binned_cells, held_rows, layout_of
 from p2pfl.tables.models.xgboost_file import xgboost_model, xgboost_tree
 from p2pfl.tables.results.method_result import Sheet, TableModel
 from p2pfl.tables.results.shown import MAX_BARS, Bars, ShownResult
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = ["LEAST_SHARE", "MAX_DEPTH", "GrownTrees", "TreeEnsemble", "TreeTask"]
 

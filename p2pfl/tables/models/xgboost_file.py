@@ -13,8 +13,8 @@ import msgspec
 import numpy as np
 
 from p2pfl.data.site_table import Numbers
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.models.binned_rows import TreeNodes
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["feature_names", "term_splits", "xgboost_model", "xgboost_tree"]
 

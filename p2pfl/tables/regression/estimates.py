@@ -14,13 +14,13 @@ from msgspec.structs import astuple
 from p2pfl.data.expression_syntax import quoted
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import require
-from p2pfl.host.status.elements import TextTable
-from p2pfl.tables.columns.design import Design, Feature, is_stratum
-from p2pfl.tables.columns.portable import combined, portable_exp, portable_log, product
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.tables.regression.meta_analysis import RandomEffects, SiteEstimate, TermBySite
 from p2pfl.tables.regression.tails import critical_value, two_sided
 from p2pfl.tables.results.method_result import Sheet, TableModel
 from p2pfl.tables.results.shown import Estimate, ForestPlot, ShownResult, worded
+from p2pfl.tables.variables.design import Design, Feature, is_stratum
+from p2pfl.tables.variables.portable import combined, portable_exp, portable_log, product
 
 __all__ = [
     "MAX_LOG", "Coefficient", "CoxResult", "Family", "GlmResult", "HazardsTest", "Term", "check_terms",

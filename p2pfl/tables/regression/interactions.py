@@ -13,8 +13,8 @@ from numpy.typing import ArrayLike
 from p2pfl.data.expressions.formula import MAX_TERMS, Formula
 from p2pfl.data.site_table import Numbers
 from p2pfl.errors import CourseError
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.regression.estimates import Term
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = ["check_products", "formula_terms", "interaction_cells"]
 

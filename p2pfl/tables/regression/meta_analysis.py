@@ -11,8 +11,8 @@ import numpy as np
 from msgspec import Meta, Struct
 
 from p2pfl.data.site_table import Numbers
-from p2pfl.tables.columns.portable import portable_log
 from p2pfl.tables.regression.tails import NORMAL_95, chi_squared_tail, two_sided
+from p2pfl.tables.variables.portable import portable_log
 
 __all__ = ["RandomEffects", "SiteEstimate", "TermBySite", "random_effects"]
 

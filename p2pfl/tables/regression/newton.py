@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from p2pfl.data.site_table import Numbers
 from p2pfl.sums.protocols.exact import Total
-from p2pfl.tables.columns.portable import combined, swept
+from p2pfl.tables.variables.portable import combined, swept
 
 __all__ = ["Curvature", "Newton", "aliases", "symmetric", "upper_half"]
 

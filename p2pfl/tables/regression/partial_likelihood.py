@@ -13,11 +13,11 @@ import numpy as np
 
 from p2pfl.data.site_table import Numbers
 from p2pfl.sums.protocols.exact import Total
-from p2pfl.tables.columns.follow_up import FollowUp
-from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log, product, swept
 from p2pfl.tables.regression.estimates import HazardsTest
 from p2pfl.tables.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.tables.regression.tails import chi_squared_tail
+from p2pfl.tables.variables.follow_up import FollowUp
+from p2pfl.tables.variables.portable import combined, gram, portable_exp, portable_log, product, swept
 
 __all__ = ["PartialLikelihood", "hazards_tests", "trend_sums"]
 

@@ -13,8 +13,8 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.data.site_table import Counts, Numbers
-from p2pfl.tables.columns.portable import gram, portable_exp, portable_log
 from p2pfl.tables.regression.newton import Curvature, symmetric, upper_half
+from p2pfl.tables.variables.portable import gram, portable_exp, portable_log
 
 __all__ = ["Hazards", "RiskRows", "RiskSets", "own_curvature"]
 

@@ -14,17 +14,17 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from p2pfl.data.site_table import Counts, Numbers
-from p2pfl.host.status.elements import TextTable
-from p2pfl.tables.columns.design import Design
-from p2pfl.tables.columns.persons import PERSON, backed
-from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log, swept
-from p2pfl.tables.columns.small_cells import HIDDEN, Count, is_small, shown_count
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.tables.regression.estimates import event_of, worded_p
 from p2pfl.tables.regression.tails import NORMAL_95, chi_squared_tail
 from p2pfl.tables.regression.time_grid import TimeGrid, merged_cells
 from p2pfl.tables.regression.weighted_survival import CellWeights, log_rank_parts
 from p2pfl.tables.results.method_result import MethodResult, Sheet
 from p2pfl.tables.results.shown import ShownResult, StepCurve, StepCurves, worded
+from p2pfl.tables.variables.design import Design
+from p2pfl.tables.variables.persons import PERSON, backed
+from p2pfl.tables.variables.portable import combined, gram, portable_exp, portable_log, swept
+from p2pfl.tables.variables.small_cells import HIDDEN, Count, is_small, shown_count
 
 __all__ = [
     "IncidenceCurve", "IncidenceStep", "LogRank", "SurvivalCurve", "SurvivalResult", "SurvivalStep", "curve_of",

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from itertools import count, islice
 
-from p2pfl.tables.columns.portable import portable_exp, portable_log
+from p2pfl.tables.variables.portable import portable_exp, portable_log
 
 __all__ = ["NORMAL_95", "chi_squared_tail", "critical_value", "f_tail", "two_sided"]
 

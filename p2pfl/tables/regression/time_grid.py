@@ -12,9 +12,9 @@ from numpy.typing import ArrayLike
 
 from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.errors import CourseError
-from p2pfl.tables.columns.design import Design
-from p2pfl.tables.columns.distribution import merged_bins
-from p2pfl.tables.columns.persons import PERSON, Persons, persons_in, shares_at
+from p2pfl.tables.variables.design import Design
+from p2pfl.tables.variables.distribution import merged_bins
+from p2pfl.tables.variables.persons import PERSON, Persons, persons_in, shares_at
 
 __all__ = ["TimeGrid", "TimeIntervals", "merged_cells", "octave_counts"]
 

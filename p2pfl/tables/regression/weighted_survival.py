@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.site_table import Counts, Numbers
-from p2pfl.tables.columns.portable import combined, gram
-from p2pfl.tables.columns.weights import dominated
+from p2pfl.tables.variables.portable import combined, gram
+from p2pfl.tables.variables.weights import dominated
 
 __all__ = ["CellWeights", "log_rank_parts"]
 

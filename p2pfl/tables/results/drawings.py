@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from typing import cast
 
-from p2pfl.host.status.elements import Attribute, DrawnElement, DrawnResult, Tag
-from p2pfl.host.status.page import drawing_style
+from p2pfl.host.monitoring.elements import Attribute, DrawnElement, DrawnResult, Tag
+from p2pfl.host.monitoring.page import drawing_style
 from p2pfl.tables.results.layout import BarLayout, CurveLayout, ForestLayout, ForestRow, ShareSteps
 from p2pfl.tables.results.shown import Bars, ForestPlot, Picture, ShownResult, StepCurves
 

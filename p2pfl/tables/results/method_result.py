@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import require, unknown
-from p2pfl.host.status.elements import TextTable
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.tables.results.drawings import notebook_figures
 from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
@@ -29,7 +29,7 @@ from p2pfl.text import aligned, name_cell, one_line
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-    from p2pfl.tables.columns.design import Design
+    from p2pfl.tables.variables.design import Design
 
 __all__ = ["MethodResult", "Sheet", "TableModel", "csv_file", "data_frame"]
 

@@ -9,7 +9,7 @@ import math
 
 from msgspec import Struct
 
-from p2pfl.host.status.elements import TextTable
+from p2pfl.host.monitoring.elements import TextTable
 
 __all__ = [
     "MAX_BARS", "Bars", "Estimate", "ForestPlot", "Picture", "ShownResult", "StepCurve", "StepCurves", "worded",

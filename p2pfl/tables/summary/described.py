@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from datetime import date, timedelta
 from itertools import product
 
-from p2pfl.host.status.elements import TextTable
-from p2pfl.tables.columns.small_cells import HIDDEN, Count
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.tables.regression.estimates import worded_p
 from p2pfl.tables.results.method_result import MethodResult, Sheet
 from p2pfl.tables.results.shown import ShownResult, worded
 from p2pfl.tables.summary.description import QUANTILES, ColumnPart, ColumnStatistics, Statistics
 from p2pfl.tables.summary.table_one import GroupTest, TableOne, group_test
+from p2pfl.tables.variables.small_cells import HIDDEN, Count
 
 __all__ = ["DescribedColumns"]
 

@@ -12,7 +12,7 @@ from typing import Literal
 from msgspec import Struct
 
 from p2pfl.data.changes import DataChange
-from p2pfl.tables.columns.small_cells import Count
+from p2pfl.tables.variables.small_cells import Count
 
 __all__ = ["QUANTILES", "REST", "ColumnPart", "ColumnStatistics", "SiteStatistics", "SiteSummary", "Statistics"]
 

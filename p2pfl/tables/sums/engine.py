@@ -31,7 +31,6 @@ from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import change_by
-from p2pfl.offload import offload
 from p2pfl.privacy.noise import source_of
 from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
@@ -42,6 +41,7 @@ from p2pfl.sums.exact.messages import ResultTaken, TakeResult, bulk, bytes_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.system.offload import offload
 from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.tables.sums.method import Question, TableMethod, TableSettings, UnmaskedAnswer
 from p2pfl.tables.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod

@@ -38,7 +38,7 @@ class TableSettings:
 
     @property
     def exposed(self) -> str:
-        """A note for the user on what others can learn, besides single rows; see app/policy/exposure.py."""
+        """A note for the user on what others can learn, besides single rows; see course/policy/exposure.py."""
         seen = "every total" if self.privacy == "masked" else "the sums of each single site"
         return f"whoever adds the sums sees {seen}, small counts included"
 

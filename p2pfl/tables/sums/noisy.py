@@ -22,11 +22,11 @@ from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import AggregationAborted, CourseError, MethodFailed
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
-from p2pfl.offload import offload
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.noisy_sums import NoisyTotal, RowTerms, SumNoise
 from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.system.offload import offload
 from p2pfl.tables.sums.method import Question, UnmaskedAnswer
 
 __all__ = ["MAX_SUMS", "BoundedMethod", "NoisyAnswers", "NoisyMethod", "NoisyQuestion"]

@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.tables.vertical import with_gaps
+from p2pfl.data.table_readers.vertical import with_gaps
 from p2pfl.learn.columns.block_logistic import Floats
 
 __all__ = ["NoiseSizes", "noise_sizes", "noisy_columns"]

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from p2pfl.host.status.elements import TextTable
-from p2pfl.tables.columns.small_cells import is_small
+from p2pfl.host.monitoring.elements import TextTable
 from p2pfl.tables.results.method_result import MethodResult, Sheet
 from p2pfl.tables.results.shown import Bars, Picture, ShownResult
+from p2pfl.tables.variables.small_cells import is_small
 
 __all__ = ["BinEvidence", "ColumnRelevance", "Relevance", "evidence_of", "joined_bins"]
 

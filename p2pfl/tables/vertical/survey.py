@@ -31,7 +31,7 @@ from p2pfl.crypto.paillier import PublicKey
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats
-from p2pfl.tables.columns.small_cells import is_small
+from p2pfl.tables.variables.small_cells import is_small
 from p2pfl.tables.vertical.columns import rows_apart
 from p2pfl.tables.vertical.comparison import Integers, array_of, rows_of, tensor_of
 from p2pfl.tables.vertical.matching import ColumnsSelected

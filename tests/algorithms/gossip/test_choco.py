@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from p2pfl.algorithms.gossip.choco import CHOCO, ChocoSettings, Replicated
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping, load_config
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping, load_config
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.rounds.gossip.settings import DpsgdSettings

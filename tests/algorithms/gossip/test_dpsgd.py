@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError

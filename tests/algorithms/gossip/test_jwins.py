@@ -9,10 +9,10 @@ from torch import nn
 
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.gossip.jwins import JWINS, JwinsSettings, JwinsStrategy
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.report import savings
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.report import savings
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.model import Model
 from p2pfl.rounds.gossip.settings import DpsgdSettings

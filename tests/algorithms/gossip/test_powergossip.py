@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from p2pfl.algorithms.gossip.powergossip import POWERGOSSIP, Iterated, PowerGossipSettings
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.report import savings
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.report import savings
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.rounds.learner import seed_of
 from p2pfl.topology.families import build

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import Config, from_mapping
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
 from p2pfl.learn.model import Model
 from p2pfl.sim.loop import run_virtual
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 
 LR, SEATS = 0.3, (1, 2, 3)
 

@@ -3,7 +3,7 @@ import torch
 
 from p2pfl.algorithms.personal.apfl import APFL, ApflSettings
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec

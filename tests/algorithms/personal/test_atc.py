@@ -12,17 +12,17 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.algorithms.personal.atc import Assigning, AtcSettings, linked
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.texts import RestoringTask
 from p2pfl.learn.training.batches import step_rows
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.strategy import SingleUpdate
 from p2pfl.sim.loop import run_virtual
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 from tests.learn.tasks.test_texts import MODEL
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from p2pfl.algorithms.personal.baselines import LOCAL, POOLED, LocalSettings, PooledSettings
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import RoundEnded
 from tests.rounds.by_hand import descend, is_close, local_of, served, small

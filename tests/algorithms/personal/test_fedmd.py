@@ -3,9 +3,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import privacy_notes
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.building.notes import privacy_notes
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from tests.algorithms.personal.architectures import SEATS, check_hosts_and_restarts, different, examples, forward, step
 

@@ -3,8 +3,8 @@ import torch
 from torch.nn import functional
 
 from p2pfl.algorithms.personal.fedproto import FEDPROTO, FedProtoSettings, Meeting, Showing
-from p2pfl.app.course.build import prepare
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.prototypes import LinearHead

@@ -8,10 +8,10 @@ import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedbuff import FEDASYNC, FEDBUFF, FedAsyncSettings, FedBuffSettings
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.fault_trial import Trial
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.fault_trial import Trial
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import PeerLost, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.durable import RoundCommitted

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedex import FEDEX, FedExSettings, Learning, PersonalExploring
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.specs import TrainSpec

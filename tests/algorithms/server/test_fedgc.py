@@ -11,16 +11,16 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.algorithms.server.fedgc import FedGcSettings, ProjectionRelay
-from p2pfl.app.course.build import Setup
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.exposure import exposure_notes
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.exposure import exposure_notes
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.contrastive import PROJECTED
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.strategy import SingleUpdate
 from p2pfl.sim.loop import run_virtual
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 from tests.learn.tasks.test_contrastive import averaged, course, loaded, nt_xent, trained
 
 

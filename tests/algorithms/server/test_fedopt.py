@@ -8,7 +8,7 @@ import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedopt import FEDAVGM, FEDOPT, FedAvgMSettings, FedOptSettings
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult

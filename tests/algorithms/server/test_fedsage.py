@@ -7,15 +7,15 @@ import torch
 from torch.nn import functional
 
 from p2pfl.algorithms.server.fedsage import FedSageSettings, _fedsage, _impaired
-from p2pfl.app.course.build import prepare
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.models.neighbour_generator import NeighbourGenerator
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.server.strategy import SingleUpdate
 from p2pfl.sim.loop import run_virtual
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 from tests.data.graphs.kit import graph_course, site_files
 
 pytestmark = pytest.mark.slow

@@ -5,8 +5,8 @@ import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.pfedhpo import PFEDHPO, PFedHpoSettings, PolicyLearning, data_features
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings

@@ -36,11 +36,11 @@ _MOST_SITES = 250  # that have an address in the subnet
 def _fresh_processes(rows: Sequence[Row], at_once: int) -> ProcessPoolExecutor:
     """A process for each task, forked from one that has loaded the libraries. That saves seconds for each node."""
     os.environ.update(OMP_NUM_THREADS="1", FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
-    modules = ["tests.benchmarks.lines.runs", "p2pfl.group.group", "p2pfl.app.commands.node"]
+    modules = ["tests.benchmarks.lines.runs", "p2pfl.script.group", "p2pfl.cli.node"]
     modules += [
-        "p2pfl.app.script_courses.entry",
-        "p2pfl.app.script_courses.loop",
-        "p2pfl.app.script_courses.coordinator",
+        "p2pfl.script.star_and_ring.entry",
+        "p2pfl.script.star_and_ring.loop",
+        "p2pfl.script.star_and_ring.coordinator",
     ]
     if any(row.program in WITH_FLOWER for row in rows):
         modules.append("tests.benchmarks.flower_star")

@@ -16,8 +16,8 @@ import psutil
 import torch
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.runs.rehearsals import REHEARSAL
+from p2pfl.cli.main import main
+from p2pfl.course.runs.rehearsals import REHEARSAL
 from tests.benchmarks.lines.network import address_of
 from tests.benchmarks.lines.rows import TRAINING_SECONDS, Row
 from tests.benchmarks.shapes import RandomSteps

@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from tests.benchmarks.lines import nodes
 from tests.benchmarks.lines.network import Network
 from tests.benchmarks.lines.rows import WITH_SERVER, Row

@@ -19,14 +19,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pfl.app.commands.init import init_command
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, with_settings, with_topology
-from p2pfl.app.simulation.api import simulate
+from p2pfl.cli.init import init_command
 from p2pfl.compute.around import Watched
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob, Job
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, with_settings, with_topology
 from p2pfl.learn.training.train import FitResult
+from p2pfl.simulator import simulate
 from tests.benchmarks.real_models.workloads import Workload
 
 MOST_ERROR = 1e-4

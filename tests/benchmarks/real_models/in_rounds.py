@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl import Trouble, run_virtual
-from p2pfl.app.course.build import Setup
+from p2pfl.course.build import Setup
 from p2pfl.group.calls.outlier_news import RoundSatOut
 from tests.benchmarks.real_models.comparison import WorkloadRuns
 from tests.benchmarks.real_models.workloads import WORKLOADS

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
+from p2pfl.course.runs.rehearsals import REHEARSAL, Rehearsal
 from tests.benchmarks.flower import offline_environment
 from tests.benchmarks.round_cost import end_group
 from tests.benchmarks.simulation.processes import children, own_cpu_seconds, proportional_bytes

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.course.compute_options import COMPUTES
+from p2pfl.course.compute_options import COMPUTES
 from p2pfl.errors import ConfigError
 from p2pfl.learn.training.accelerator import Accelerator, devices_of
 from tests.benchmarks.simulation.drawing import draw

@@ -16,11 +16,11 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import FitJob, Job
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.files import read_npz
 from p2pfl.learn.training.train import FitResult
 from p2pfl.sim.network import NetworkSpec

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2pfl.app.commands.main import loading
+from p2pfl.cli.main import loading
 from tests.benchmarks.simulation.workload import State, Work
 
 with loading():  # as the command does
-    from p2pfl.app.course.build import prepare
-    from p2pfl.app.course.compute_options import ComputeOptions, make_compute
-    from p2pfl.app.course.config import from_mapping
-    from p2pfl.app.simulation.run import simulate
+    from p2pfl.course.build import prepare
+    from p2pfl.course.compute_options import ComputeOptions, make_compute
+    from p2pfl.course.config import from_mapping
+    from p2pfl.course.simulation.run import simulate
 
 
 def run(work: Work, done: Callable[[], None], compute: str = "") -> State:

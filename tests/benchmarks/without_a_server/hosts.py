@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from p2pfl.app.host.options import host_command
+from p2pfl.course.hosting.options import host_command
 from p2pfl.errors import UserError
 from tests.chaos.proxy import proxy
 from tests.end_to_end.process import Row, Running, free_port, node

@@ -13,22 +13,22 @@ import pandas as pd
 import polars as pl
 import pytest
 
-from p2pfl.app.commands.evaluate import evaluate_command
-from p2pfl.app.commands.export import export_command
-from p2pfl.app.commands.predict import predict_command
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.derived_tables import course_table
-from p2pfl.app.course.config import course_text, from_mapping
-from p2pfl.app.course.model_inputs import WHOLE
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
-from p2pfl.app.terminal.console import Display
+from p2pfl.cli.evaluate import evaluate_command
+from p2pfl.cli.export import export_command
+from p2pfl.cli.predict import predict_command
+from p2pfl.cli.simulate import simulate_command
+from p2pfl.course.build import prepare
+from p2pfl.course.building.derived_tables import course_table
+from p2pfl.course.config import course_text, from_mapping
+from p2pfl.course.hosting.options import LocalData, NodeOptions
+from p2pfl.course.hosting.site_data import SiteData, terms_of
+from p2pfl.course.model_inputs import WHOLE
+from p2pfl.course.policy.rules import SiteFacts, breaches
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, SiteSpec
-from p2pfl.data.tables.vertical import read_party
+from p2pfl.data.table_readers.vertical import read_party
 from p2pfl.errors import ConfigError
+from p2pfl.terminal.console import Display
 from tests.sweeps import full
 from tests.tables.methods.noisy import kit
 

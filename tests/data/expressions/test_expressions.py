@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from formulaic import Formula
 
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.data.expression_syntax import FUNCTIONS, parse, quoted
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.expressions.splines import b_spline, natural_spline

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.app.course.config import Config, from_mapping, with_topology
+from p2pfl.course.config import Config, from_mapping, with_topology
 
 
 def planted(nodes: int = 90, features: int = 8) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.generated.bookings import bookings
 from p2pfl.data.sources import load_dataset

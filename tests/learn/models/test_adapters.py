@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.course.references import references
-from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.accelerated import Accelerated
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.references import references
+from p2pfl.course.runs.run_folder import RunFolder
+from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError, MissingPackage

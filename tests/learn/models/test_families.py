@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pfl.app.commands.emulator import emulator_command
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import from_mapping
+from p2pfl.cli.emulator import emulator_command
+from p2pfl.course.build import prepare
+from p2pfl.course.building.notes import data_notes
+from p2pfl.course.config import from_mapping
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError

@@ -5,10 +5,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.permission import reaches
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.permission import reaches
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.model import Model
 from p2pfl.learn.models.builtin import MODELS

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.course.runs.run_folder import RunFolder
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError, MissingPackage

@@ -16,17 +16,17 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import Config, from_mapping, to_mapping
-from p2pfl.app.course.references import references
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.spawned import DeviceProcesses
+from p2pfl.course.build import prepare
+from p2pfl.course.config import Config, from_mapping, to_mapping
+from p2pfl.course.references import references
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import flatten
 from p2pfl.learn.tasks import Batch, WrappedTask
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
 from tests.learn.tasks import mine

@@ -11,9 +11,9 @@ from torch import nn
 from torch.nn import functional
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import course_text, from_mapping
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import course_text, from_mapping
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask
 from p2pfl.learn.tasks.task import LOSSES

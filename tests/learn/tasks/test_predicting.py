@@ -13,9 +13,9 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.course.references import references
+from p2pfl.cli.main import main
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.references import references
 from p2pfl.data.files import read_npz
 from tests.learn.tasks import mine
 from tests.learn.tasks.test_courses import FILE, tables

@@ -8,11 +8,11 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.inference.exported import WholeModel
-from p2pfl.app.inference.predictions import outputs_of
-from p2pfl.app.inference.trained_model import open_run
+from p2pfl.cli.main import main
+from p2pfl.course.trained_models.predictions import outputs_of
+from p2pfl.course.trained_models.trained_model import open_run
 from p2pfl.errors import ConfigError
+from p2pfl.results.inference.exported import WholeModel
 
 pytestmark = pytest.mark.slow
 

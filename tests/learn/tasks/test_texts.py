@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate

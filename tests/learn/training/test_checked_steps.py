@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from p2pfl import ConfigError, from_mapping, prepare, simulate
-from p2pfl.app.course.build import Setup
 from p2pfl.compute.processes import Processes
+from p2pfl.course.build import Setup
 from p2pfl.learn.training.checked_steps import CheckedSteps
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 
 from p2pfl.errors import ConfigError
-from p2pfl.group.loop.models import shared_model
 from p2pfl.learn.training.corrected import CorrectedSteps
+from p2pfl.script.backend.models import shared_model
 
 
 @pytest.mark.parametrize("closure", [False, True])

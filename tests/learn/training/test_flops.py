@@ -78,7 +78,7 @@ def test_it_does_not_load_a_compiler() -> None:
 def test_no_course_loads_the_compiler_of_torch() -> None:
     """It takes a second or more in each process, and nothing is compiled."""
     program = (
-        "import sys; from p2pfl.app.course.config import from_mapping; from p2pfl import prepare, simulate; "
+        "import sys; from p2pfl.course.config import from_mapping; from p2pfl import prepare, simulate; "
         "simulate(prepare(from_mapping({'course': {'name': 'fedavg', 'rounds': 1}}))); "
         "assert 'torch._dynamo' not in sys.modules"
     )

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 import p2pfl
 from p2pfl.link.memory.network import MemoryLink
-from p2pfl.offload import HUGE
+from p2pfl.system.offload import HUGE
 from p2pfl.wire.packet import Packet
 
 NAMES = list("abcde")

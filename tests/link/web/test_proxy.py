@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from p2pfl.app.host.doctor.finding import Problem, trouble_of_dial
+from p2pfl.cli.doctor.finding import Problem, trouble_of_dial
 from p2pfl.errors import ConfigError, HandshakeFailed, LinkRefused, PeerUnreachable
 from p2pfl.link.address import parse_address
 from p2pfl.link.base import LinkLimits

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import uvicorn
 
-from p2pfl.group.loop.rounds import GroupRound
+from p2pfl.script.loop.rounds import GroupRound
 
 FEW_ROWS = 10
 

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext

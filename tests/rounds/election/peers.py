@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.cohort import CohortCompute
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.node.events import Trouble
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.algorithm import HoldsModel

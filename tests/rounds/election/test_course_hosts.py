@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl.app.host.joining import listed_seats
-from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.compute.inline import Inline
 from p2pfl.consensus.host_list import HostList
+from p2pfl.course.hosting.joining import listed_seats
+from p2pfl.course.hosting.node_process.process_options import ProcessOptions
 from p2pfl.errors import AggregationAborted, NoUpdates, PolicyError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory.network import MemoryTransport

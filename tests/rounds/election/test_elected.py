@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.consensus.replica import Replica, StateDiffers
+from p2pfl.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.election.training_peer import TrainingPeer

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.disclosures import barred
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.disclosures import barred
 from p2pfl.errors import NoUpdates
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.settings import NodeSettings

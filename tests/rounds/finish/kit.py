@@ -6,9 +6,9 @@ from random import Random
 
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.journal.journal import Journal
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.finish.agreeing import Agreeing

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.course.catalogue import CATALOGUE
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.node.events import CourseEnded
 from p2pfl.node.waits.relinking import relink_due

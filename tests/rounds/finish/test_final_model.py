@@ -6,12 +6,12 @@ import json
 import pytest
 import torch
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.model_notes import hash_entries
-from p2pfl.app.inference.trained_model import open_run
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.building.model_notes import hash_entries
+from p2pfl.course.simulation.run import simulate
+from p2pfl.course.trained_models.trained_model import open_run
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import RoundEnded

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.runs.verdict_lines import verdict_lines
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.report import report_entries
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.runs.verdict_lines import verdict_lines
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.report import report_entries
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import CourseEnded
 

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError
 from p2pfl.learn.noise.clipping import clipped, gaussian
 from p2pfl.privacy.account import Account

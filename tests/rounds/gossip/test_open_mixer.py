@@ -10,10 +10,10 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import RoundStarted, Trouble
 from p2pfl.node.overlay.events import NeighboursChanged

@@ -5,9 +5,9 @@ from functools import cache
 import pytest
 
 from p2pfl.aggregators.rules import GOSSIP, rules_where
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 

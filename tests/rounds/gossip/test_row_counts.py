@@ -8,13 +8,13 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import to_mapping
-from p2pfl.app.course.stored_rows import store_rows, stored_rows
-from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.policy.terms import Terms
-from p2pfl.app.simulation.arguments import config_from
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import to_mapping
+from p2pfl.course.policy.disclosures import barred
+from p2pfl.course.policy.terms import Terms
+from p2pfl.course.simulation.arguments import config_from
+from p2pfl.course.stored_rows import store_rows, stored_rows
 from p2pfl.data.row_history import UsedRows
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.formats.door import upgraded
@@ -27,7 +27,7 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.payload import Payload
 from p2pfl.wire.reveals import Reveals
-from tests.app.host.kit import Sites, course, patients
+from tests.course.hosting.kit import Sites, course, patients
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow

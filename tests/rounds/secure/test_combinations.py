@@ -12,15 +12,15 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.policy.terms import Terms
-from p2pfl.app.simulation.run import Outcome, simulate
-from p2pfl.app.status.sent import read_sent
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.trainer_node import TrainerNode
+from p2pfl.course.policy.disclosures import barred
+from p2pfl.course.policy.terms import Terms
+from p2pfl.course.simulation.run import Outcome, simulate
+from p2pfl.course.status.sent import read_sent
 from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble

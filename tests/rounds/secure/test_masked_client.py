@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import AggregationAborted, JournalError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash

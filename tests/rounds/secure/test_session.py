@@ -8,14 +8,13 @@ import torch
 from blake3 import blake3
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
-from p2pfl.offload import unhurried
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.plan import shared_plan
@@ -29,6 +28,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.vectors import digest, tensors_of, words_of
+from p2pfl.system.offload import unhurried
 from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors
 from tests.rounds.kit import Played

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.rounds.server.absences import MinimumLowered, RoundRepeated

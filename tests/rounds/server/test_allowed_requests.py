@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import RemoteError
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.peer import Peer

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 import p2pfl.rounds.server.client_sampling
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client_sampling import (

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 import p2pfl.rounds.server.clients
 from p2pfl.aggregators.rules import SERVER, rules_where
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.peer import Peer

@@ -8,17 +8,17 @@ from unittest.mock import patch
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server import deadline
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
 from p2pfl.rounds.server.exclusion import ClientExcluded
-from tests.app.host.kit import Sites, played
 from tests.benchmarks.deadline import phones
+from tests.course.hosting.kit import Sites, played
 
 pytestmark = pytest.mark.slow
 ADAPTIVE = {"name": "fedavg", "rounds": 12, "deadline": "adaptive", "deadline_seconds": 0.1, "min_clients": 3}

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.seeds import seed_of

@@ -9,21 +9,21 @@ from random import Random
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.message_flow.check import check_course
-from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
 from p2pfl.compute.speed import estimate_seconds
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.message_flow.check import check_course
+from p2pfl.course.policy.disclosures import barred
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, ImpossibleValue, PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.server.client_sampling import ClientRecord, SamplerSpec
 from p2pfl.rounds.server.profiles import ClientProfile, FetchProfile
 from p2pfl.wire.reveals import Reveals
-from tests.app.host.kit import Sites, course, played
+from tests.course.hosting.kit import Sites, course, played
 
 pytestmark = pytest.mark.slow
 ASKS = {"ask": ["examples", "speed"], "sampler": f"{__name__}:largest", "fraction": 0.3, "rounds": 2}

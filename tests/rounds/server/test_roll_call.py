@@ -5,18 +5,18 @@ from contextlib import suppress
 
 import pytest
 
-from p2pfl.app.commands.init import init_command
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import from_mapping, load_config
-from p2pfl.app.host.options import host_command
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.init import init_command
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.config import from_mapping, load_config
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded, UpdateMissing
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.sums.minimums import SiteMinimums
-from tests.app.host.kit import Sites, course, patients
+from tests.course.hosting.kit import Sites, course, patients
 from tests.node.kit import until
 from tests.sweeps import sweep
 

@@ -7,10 +7,9 @@ from random import Random
 
 import pytest
 
-from p2pfl.app.course.building.script_tables import with_sites
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.compute.around import ComputeDecorator
+from p2pfl.course.building.script_tables import with_sites
+from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.errors import ComputeError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
@@ -18,6 +17,7 @@ from p2pfl.node.events import AggregationFailed, Trouble
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.server.exclusion import ClientExcluded
 from p2pfl.rounds.steering import Steering
+from p2pfl.script.star_and_ring.course import ScriptCourse
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.topology.families import build

@@ -10,17 +10,17 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import privacy_notes
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.policy.readers import who_can_read
-from p2pfl.app.policy.rules import SiteFacts, breaches
-from p2pfl.app.policy.terms import Terms
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
-from p2pfl.app.status.of_setup import facts_of
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.building.notes import privacy_notes
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.policy.readers import who_can_read
+from p2pfl.course.policy.rules import SiteFacts, breaches
+from p2pfl.course.policy.terms import Terms
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
+from p2pfl.course.status.of_setup import facts_of
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.privacy.policy import Policy

@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 import torch
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import course_text, from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.config import course_text, from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.events import RoundStarted, Trouble
 from p2pfl.rounds.gossip.catch_up import WentOnAlone

@@ -6,7 +6,7 @@ from functools import cached_property
 
 import pytest
 
-from p2pfl.app.simulation.fault_trial import Trial
+from p2pfl.course.simulation.fault_trial import Trial
 from p2pfl.sim.faults.history import History
 
 __all__ = ["LeanTrial", "give_up_soon"]
@@ -22,4 +22,4 @@ class LeanTrial(Trial):
 
 def give_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """End runs 20 virtual seconds after their last fault. This is for bugs that show early and then stall a course."""
-    monkeypatch.setattr("p2pfl.app.simulation.fault_trial._PATIENCE_SECONDS", 20.0)
+    monkeypatch.setattr("p2pfl.course.simulation.fault_trial._PATIENCE_SECONDS", 20.0)

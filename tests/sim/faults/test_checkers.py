@@ -18,7 +18,7 @@ from p2pfl.algorithms.gossip.pushsum import PUSHSUM, PushSumNode
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedopt import FEDOPT
 from p2pfl.algorithms.server.scaffold import SCAFFOLD
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec

@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pfl.app.commands.fuzz import fuzz_command, try_seed
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import TopologySpec
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.cli.fuzz import fuzz_command, try_seed
 from p2pfl.consensus import consensus
 from p2pfl.consensus.events import LeaderElected
 from p2pfl.consensus.replica import Fetched
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import TopologySpec
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.commands.fuzz import try_seed
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.cli.fuzz import try_seed
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.node.events import CourseEnded, RoundStarted
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.secure_settings import CONSISTENT, HoodSpec, SecAggSpec
@@ -186,7 +186,7 @@ def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on
     name: str, family: str, seat: int, how: str, stride: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """F31: whatever it awaits in that step. Who has not begun may wait for it in vain."""
-    monkeypatch.setattr("p2pfl.app.simulation.fault_trial._PATIENCE_SECONDS", 150.0)
+    monkeypatch.setattr("p2pfl.course.simulation.fault_trial._PATIENCE_SECONDS", 150.0)
     course = ALGORITHMS[name]
     subject = Trial(course, course.settings(rounds=1), build(family, 5 if family == "hierarchy" else 3), ())
     go_on = ({0} if subject.leading else set(range(subject.n))) - {seat}

@@ -10,10 +10,10 @@ import pytest
 
 from p2pfl.algorithms import Adapt, FedAvgSettings, Traits, gossip_algorithm, server_algorithm
 from p2pfl.algorithms.personal.baselines import Alone
-from p2pfl.app.commands.fuzz import try_seed
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.cli.fuzz import try_seed
+from p2pfl.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.gossip.assemble import symmetric

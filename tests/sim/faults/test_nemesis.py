@@ -226,7 +226,7 @@ def test_a_clock_jumps_and_no_deadline_notices() -> None:
     assert beats(plain).answered == beats(jumped).answered
 
 
-DEADLINES = ("rounds", "algorithms", "node", "link", "wire", "sim", "aggregators", "data", "learn", "app/tuning")
+DEADLINES = ("rounds", "algorithms", "node", "link", "wire", "sim", "aggregators", "data", "learn", "course/tuning")
 STAMPS = {
     ("data", "streams.py", "monotonic"),  # when to tell how much was read; no loop runs there
     ("learn", "progress.py", "monotonic"),  # when to save a training's progress; no loop runs there

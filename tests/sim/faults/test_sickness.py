@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.commands.fuzz import fuzz_command
-from p2pfl.app.host.hosted_world import HostedWorld
-from p2pfl.app.host.joining.seats import Join
-from p2pfl.app.host.voters import archive
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.cli.fuzz import fuzz_command
 from p2pfl.consensus import consensus
 from p2pfl.consensus.events import LeaderElected
 from p2pfl.consensus.readmission import Readmitted
+from p2pfl.course.hosting.hosted_world import HostedWorld
+from p2pfl.course.hosting.joining.seats import Join
+from p2pfl.course.hosting.voters import archive
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.app.commands.fuzz import fuzz_command, try_seed
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import TopologySpec
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.cli.fuzz import fuzz_command, try_seed
+from p2pfl.course.catalogue import ALGORITHMS
+from p2pfl.course.config import TopologySpec
+from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.node.access.guard import AccessGuard, SiteRemoved
 from p2pfl.node.overlay.overlay import Overlay

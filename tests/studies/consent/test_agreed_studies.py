@@ -12,7 +12,7 @@ import polars as pl
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.studies.jobs.jobs import JobView, SignedText, SiteDecision, StudyDecision
 from p2pfl.studies.sites.control import SiteClient

@@ -13,8 +13,8 @@ import polars as pl
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.runs.method_results import result_entries, result_of, shown_result
+from p2pfl.cli.main import main
+from p2pfl.course.runs.method_results import result_entries, result_of, shown_result
 from p2pfl.errors import ConfigError
 from p2pfl.studies.consent.site_sets import exposed_sites
 from p2pfl.studies.jobs.jobs import JobView

@@ -9,10 +9,10 @@ from typing import Any
 import polars as pl
 import pytest
 
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.course.config import from_mapping
+from p2pfl.course.run_files import SITE_STATE
 from p2pfl.data.specs import SiteSpec
-from p2pfl.data.tables import features
+from p2pfl.data.table_readers import features
 from p2pfl.errors import ConfigError
 from p2pfl.formats.door import upgraded
 from p2pfl.studies.rows.dictionary_file import read_dictionary

@@ -9,9 +9,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.app.inference.run_models import open_model
-from p2pfl.app.terminal.console import Display
-from p2pfl.studies.commands import _fetch
+from p2pfl.cli.studies import _fetch
+from p2pfl.results.inference.run_models import open_model
+from p2pfl.terminal.console import Display
 from tests.studies.kit import GLM, in_memory, patients, usual_frames
 
 pytestmark = pytest.mark.slow

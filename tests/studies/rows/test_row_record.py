@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.config import from_mapping
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import JournalError
 from p2pfl.studies.rows import row_record

@@ -10,13 +10,13 @@ import polars as pl
 import psutil
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.run_files import SEAL
+from p2pfl.cli.main import main
+from p2pfl.course.run_files import SEAL
 from p2pfl.errors import ConfigError
-from p2pfl.studies.training.plan import PLAN
+from p2pfl.studies.trainings.plan import PLAN
 from tests.studies import forking_service
 from tests.studies.kit import GLM, SERVICE, SITES, Frames, Processes, in_memory
-from tests.studies.training.test_process_group import is_gone
+from tests.studies.trainings.test_process_group import is_gone
 
 pytestmark = pytest.mark.slow
 HEART = pl.read_csv(Path(__file__).parents[2] / "published/heart.csv")

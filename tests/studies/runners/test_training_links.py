@@ -15,7 +15,7 @@ from p2pfl.link.trust import AllowList
 from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport, LinkCarrier, seat_address
-from p2pfl.studies.training.published import FetchPart, FilePart
+from p2pfl.studies.trainings.published import FetchPart, FilePart
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.places import placing
 from p2pfl.link.memory.network import MemoryNetwork
+from p2pfl.script.places import placing
 from p2pfl.studies.runners import children, script_child
 
 _HOST = ContextVar("host")

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 
-from p2pfl.studies.training.plan import LOG
+from p2pfl.studies.trainings.plan import LOG
 from tests.studies.kit import SITES, Processes
 from tests.studies.scripts import script
 

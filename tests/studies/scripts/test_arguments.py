@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
 from p2pfl.studies.sites.script_arguments import argument_rules, checked_arguments
 from p2pfl.studies.sites.site_file import add_data, read_site_file

@@ -8,14 +8,14 @@ import sys
 import numpy as np
 import pytest
 
-from p2pfl.app.inference.group_model import stored_model
-from p2pfl.app.runs.fetched_scripts import fetched_script
+from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import RoundsAbandoned
+from p2pfl.script.stored.group_model import stored_model
 from p2pfl.studies.jobs.store import save
 from p2pfl.studies.runners import script_child
 from p2pfl.studies.scripts.published_runs import publish_runs
-from p2pfl.studies.training.plan import CHILD, FINISHED, PLAN, PUBLISHED, ScriptPlan
-from p2pfl.studies.training.script_project import ScriptProject, digest_of_file
+from p2pfl.studies.trainings.plan import CHILD, FINISHED, PLAN, PUBLISHED, ScriptPlan
+from p2pfl.studies.trainings.script_project import ScriptProject, digest_of_file
 from tests.group.members import Hosts, until
 from tests.studies.kit import SITES, signer_of
 
@@ -28,7 +28,7 @@ if sys.argv[1:] != ["worker"]:
     subprocess.run([sys.executable, __file__, "worker"], check=True)
 else:
     import p2pfl
-    from p2pfl.group.places.placing import placed
+    from p2pfl.script.places.placing import placed
 
     options = placed(p2pfl.Group()._options)
     print(json.dumps([options.securing["allow"], options.policy.min_rows]))

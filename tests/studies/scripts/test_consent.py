@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from p2pfl.errors import ConfigError, CourseError, RemoteError
-from p2pfl.group.places.job import JOB
+from p2pfl.script.places.job import JOB
 from p2pfl.studies.runners import children, script_child
 from p2pfl.studies.runners.script_jobs import CheckScript, FetchCurves
 from p2pfl.studies.service import service
-from p2pfl.studies.training.plan import TrainingOutcome
-from p2pfl.studies.training.published import download
+from p2pfl.studies.trainings.plan import TrainingOutcome
+from p2pfl.studies.trainings.published import download
 from tests.studies.kit import GLM, SITES, in_memory, patients
 from tests.studies.scripts.kit import APPROVED, list_script
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.runs.fetched_scripts import fetched_script
+from p2pfl.cli.main import main
+from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import ConfigError, CourseError
 from tests.studies.kit import SITES
 from tests.studies.scripts.kit import ScriptSites, fedavg

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from p2pfl.app.commands.main import main
+from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
 from p2pfl.studies.jobs.jobs import JobView
 from p2pfl.studies.jobs.script_request import SCRIPT, ScriptRequest
@@ -17,8 +17,8 @@ from p2pfl.studies.runners.script_child import _run_script
 from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.studies.sites.site_file import read_site_file
-from p2pfl.studies.training import script_project
-from p2pfl.studies.training.script_project import ProjectReader, digest_of_file
+from p2pfl.studies.trainings import script_project
+from p2pfl.studies.trainings.script_project import ProjectReader, digest_of_file
 from tests.studies.kit import SITES
 from tests.studies.scripts import kit
 from tests.studies.scripts.test_consent import listing, started, submitted  # noqa: F401 - a fixture
@@ -58,7 +58,7 @@ def test_submit_tells_of_different_code_once(monkeypatch, capsys):
     monkeypatch.setattr(SiteClient, "job", lambda *_: job)
     monkeypatch.setattr(SiteClient, "wait", lambda *_: next(views))
     monkeypatch.setattr(SiteClient, "curves", lambda *_: [])
-    monkeypatch.setattr("p2pfl.studies.commands._fetch", lambda *_: None)
+    monkeypatch.setattr("p2pfl.cli.studies._fetch", lambda *_: None)
     assert main(["submit", "--script", "fit"]) == 0
     out = capsys.readouterr().out
     assert "job j: running" in out

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import p2pfl
-from p2pfl.app.runs.fetched_scripts import fetched_script
+from p2pfl.course.runs.fetched_scripts import fetched_script
 from tests.studies.scripts.kit import ScriptSites
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=True)]

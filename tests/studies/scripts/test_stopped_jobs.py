@@ -16,7 +16,7 @@ from p2pfl.studies.jobs.script_request import ScriptRequest
 from p2pfl.studies.runners.stopped_jobs import PublishRun
 from p2pfl.studies.scripts import run_warnings
 from p2pfl.studies.scripts.run_warnings import RunWarning, WarningLog, sentences_of, stored_warnings
-from p2pfl.studies.training.published import FetchPart
+from p2pfl.studies.trainings.published import FetchPart
 from tests.studies.kit import SITES, in_memory
 from tests.studies.scripts.in_process import run_scripts_as_tasks
 from tests.studies.scripts.kit import APPROVED, list_script

@@ -5,9 +5,9 @@ import asyncio
 import polars as pl
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.service.signatory import Signatory
+from p2pfl.cli.main import main
+from p2pfl.course.hosting.node_process.signatory import Signatory
+from p2pfl.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError
 from p2pfl.host.access_files import NodeCard
 from p2pfl.studies.jobs.jobs import question_of

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from yarl import URL
 
 from p2pfl.errors import ConfigError
-from p2pfl.host.status import routes
+from p2pfl.host.monitoring import routes
 from p2pfl.studies.consent.study_terms import study_terms
 from p2pfl.studies.jobs.jobs import MAX_PURPOSE, JobView, LoggedQuestion, StudyProposal, StudyView
 from p2pfl.studies.service.approval_page import approval_page
-from tests.app.status.browser import Browser
+from tests.course.status.browser import Browser
 from tests.studies.kit import SERVICE, SITES, Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]

@@ -5,11 +5,11 @@ import pytest
 from scipy.stats import chi2_contingency
 
 import p2pfl
-from p2pfl.app.commands.main import main
-from p2pfl.app.runs.summaries import Result
+from p2pfl.cli.main import main
+from p2pfl.course.runs.summaries import Result
 from p2pfl.studies.runners.table_jobs import ASK_AGAIN
 from p2pfl.studies.sites.control import SiteClient
-from p2pfl.studies.training.published import common_report
+from p2pfl.studies.trainings.published import common_report
 from tests.studies.kit import GLM, SITES, in_memory, patients
 from tests.studies.service.test_service import NOISY, states
 
@@ -95,7 +95,7 @@ def test_a_fit_prints_the_estimate_of_each_site():
 @pytest.mark.parametrize("options", [[], ["--name", "south"]])
 def test_no_invitation_guesses_the_address_of_a_starting_service(tmp_path, monkeypatch, capsys, options):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("p2pfl.app.host.service.process.run_program", lambda *_: main(["invite", *options]))
+    monkeypatch.setattr("p2pfl.course.hosting.node_process.process.run_program", lambda *_: main(["invite", *options]))
     assert main(["serve", "--listen", "127.0.0.1:27800"]) != 0
     printed = capsys.readouterr()
     assert not printed.out and "--address" in printed.err

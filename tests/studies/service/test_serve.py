@@ -10,12 +10,12 @@ from typing import Any
 import psutil
 import pytest
 
-from p2pfl.app.course.config import course_text, from_mapping
-from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.course.config import course_text, from_mapping
+from p2pfl.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError
 from p2pfl.studies.sites.control import SiteClient
-from tests.app.test_without_torch import COMMAND as WITHOUT_TORCH
-from tests.app.test_without_torch import python
+from tests.course.test_without_torch import COMMAND as WITHOUT_TORCH
+from tests.course.test_without_torch import python
 from tests.end_to_end.process import free_port
 from tests.studies.kit import GLM, SERVICE, SITES, Processes, patients, usual_frames
 from tests.studies.service.test_service import TABLE_ONE, assert_pooled_fit

@@ -11,9 +11,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.status.sent import read_sent
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.run_files import SITE_STATE
+from p2pfl.course.status.sent import read_sent
 from p2pfl.errors import ConfigError, CourseError, RemoteError
 from p2pfl.privacy.account import Account
 from p2pfl.studies.jobs.jobs import JobView, SignedText, SiteDecision

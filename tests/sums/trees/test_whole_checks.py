@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfl.app.script_courses.vector import CourseVector
 from p2pfl.errors import InvalidTree
 from p2pfl.group.calls.results import LoopTerms
+from p2pfl.script.star_and_ring.vector import CourseVector
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend, check_values
 

@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 import pandas as pd
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.runs.method_results import result_entries, result_of
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.runs.method_results import result_entries, result_of
+from p2pfl.course.simulation.run import simulate
 from p2pfl.tables.regression.estimates import CoxResult, GlmResult
 from p2pfl.tables.regression.survival import SurvivalResult
 

@@ -7,8 +7,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.rules import SiteFacts, breaches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import CourseError

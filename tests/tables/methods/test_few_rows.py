@@ -11,17 +11,17 @@ import pandas as pd
 import pytest
 import statsmodels.api as sm
 
-from p2pfl.app.course.config import course_hash, from_mapping
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.site_data import SiteData
-from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
+from p2pfl.course.config import course_hash, from_mapping
+from p2pfl.course.hosting.options import LocalData, NodeOptions
+from p2pfl.course.hosting.site_data import SiteData
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.preparing import PreparedMethod
 from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.models.binned_rows import binned_cells, layout_of
 from p2pfl.tables.models.clusters import nearest, points_of
 from p2pfl.tables.sums.method import run_alone
+from p2pfl.terminal.console import Display
 from tests.sweeps import sweep
 from tests.tables.methods.regressions import column, decoded, matrix_of, setup_of
 

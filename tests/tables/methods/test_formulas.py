@@ -10,8 +10,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.config import course_hash, from_mapping, to_mapping
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.methods.regressing import FitQuestion
 from p2pfl.tables.sums.method import run_alone

@@ -11,15 +11,15 @@ import pandas as pd
 import pytest
 
 from p2pfl.algorithms import FinalResult, SiteTable, TableSettings
-from p2pfl.app.host.options import host_command
-from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.data.site_table import SiteColumn
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.functions import FunctionMethod
 from p2pfl.tables.sums.method import run_alone
 from p2pfl.wire.reveals import Reveals
-from tests.app.host.kit import patients
-from tests.app.runs.test_statistics import places, until
+from tests.course.hosting.kit import patients
+from tests.course.runs.test_statistics import places, until
 
 MEDIAN = f"{Path(__file__).parents[3] / 'examples' / 'own_method.py'}:MEDIAN"
 TABLES = [SiteTable({"Age": SiteColumn(np.array(ages))}) for ages in ([1e18, 1.0], [-1e18], [0.25])]

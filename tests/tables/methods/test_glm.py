@@ -12,8 +12,8 @@ import pandas as pd
 import pytest
 import statsmodels.api as sm
 
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.rules import SiteFacts, breaches
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.privacy.policy import Policy
 from p2pfl.tables.methods.glm import GlmLearner, GlmSettings

@@ -9,17 +9,17 @@ import pandas as pd
 import pytest
 
 import p2pfl
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.site_data import SiteData
-from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.building.notes import data_notes
+from p2pfl.course.config import from_mapping
+from p2pfl.course.hosting.options import LocalData, NodeOptions
+from p2pfl.course.hosting.site_data import SiteData
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.sums.method import UnmaskedAnswer, run_alone
+from p2pfl.terminal.console import Display
 
 pytestmark = pytest.mark.slow
 ROWS = 60
@@ -166,7 +166,7 @@ def test_an_order_of_categories_is_refused_before_any_site_is_asked():
 @pytest.mark.parametrize(("expression", "is_refused"), [("sex == 1", True), ("sex == 'Male'", False)])
 def test_other_codes_behind_the_same_labels_matter_only_for_numbers(tmp_path, monkeypatch, expression, is_refused):
     pyreadstat = pytest.importorskip("pyreadstat")
-    monkeypatch.setattr("p2pfl.data.tables.cells.read_on_trial", lambda path, kind: [])
+    monkeypatch.setattr("p2pfl.data.table_readers.cells.read_on_trial", lambda path, kind: [])
     for at, codes in enumerate([(1, 2), (1, 2), (2, 1)]):
         labels = {"sex": dict(zip(codes, USUAL, strict=True))}
         pyreadstat.write_sav(frame(codes, at), tmp_path / f"{at}.sav", variable_value_labels=labels)

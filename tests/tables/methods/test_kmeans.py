@@ -12,9 +12,9 @@ from sklearn.datasets import load_wine
 import p2pfl
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.methods.kmeans import KmeansSettings, Lloyd
 from p2pfl.tables.models.clusters import Clusters, first_centres
+from p2pfl.tables.variables.design import Design, Feature
 
 pytestmark = pytest.mark.slow
 

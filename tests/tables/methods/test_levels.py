@@ -7,15 +7,15 @@ import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.site_tables import whole_table
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.building.site_tables import whole_table
+from p2pfl.course.config import from_mapping
 from p2pfl.data.expression_syntax import parse
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.cells import grid_of
-from p2pfl.data.tables.declared import labelled
+from p2pfl.data.table_readers.cells import grid_of
+from p2pfl.data.table_readers.declared import labelled
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.methods.questions import names_of
 from p2pfl.tables.summary.described import DescribedColumns

@@ -9,9 +9,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.summary.described import DescribedColumns
 from p2pfl.tables.sums.method import run_alone

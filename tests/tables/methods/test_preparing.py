@@ -9,13 +9,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.app.course.building.site_tables import site_tables
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.building.site_tables import site_tables
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.sums.protocols.exact import Summand
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.preparing import PreparedMethod, TableLearner, Wanted
 from p2pfl.tables.sums.method import Question, TableSettings, run_alone
+from p2pfl.tables.variables.design import Design
 
 pytestmark = pytest.mark.slow
 

@@ -13,14 +13,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.node.events import RoundStarted
 from p2pfl.privacy.policy import Policy
 from p2pfl.tables.regression.estimates import CoxResult
-from tests.app.host.kit import Sites
+from tests.course.hosting.kit import Sites
 from tests.tables.methods.regressions import SURVIVAL, dealt, gbsg2, setup_of
 from tests.tables.sums.test_engine import crashing
 

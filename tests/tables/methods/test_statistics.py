@@ -13,10 +13,10 @@ import pytest
 import p2pfl
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.tables.columns.distribution import cell_edges, cells_of
 from p2pfl.tables.methods.questions import Enquiry
 from p2pfl.tables.methods.statistics import Describing, StatisticsSettings
 from p2pfl.tables.summary.description import QUANTILES, Statistics
+from p2pfl.tables.variables.distribution import cell_edges, cells_of
 
 pytestmark = pytest.mark.slow
 HEART = Path(__file__).parents[2] / "published" / "heart.csv"

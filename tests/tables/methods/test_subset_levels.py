@@ -6,8 +6,8 @@ import pandas as pd
 import pytest
 
 import p2pfl
-from p2pfl.app.course.building.derived_tables import course_table
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.building.derived_tables import course_table
+from p2pfl.course.config import from_mapping
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.tables.methods.questions import names_of
 from p2pfl.tables.methods.statistics import Describing, StatisticsSettings

@@ -8,11 +8,11 @@ import pandas as pd
 import pytest
 import statsmodels.api as sm
 
-from p2pfl.app.commands.init import init_command
-from p2pfl.app.commands.simulate import simulate_command
-from p2pfl.app.inference.table_run import open_table_run
+from p2pfl.cli.init import init_command
+from p2pfl.cli.simulate import simulate_command
+from p2pfl.course.trained_models.table_run import open_table_run
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.tables.columns.follow_up import FollowUp
+from p2pfl.tables.variables.follow_up import FollowUp
 from tests.tables.methods.regressions import SURVIVAL, column, dealt, fitted, matrix_of
 
 pytestmark = pytest.mark.slow

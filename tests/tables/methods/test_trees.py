@@ -12,11 +12,11 @@ import pytest
 import xgboost
 from sklearn.metrics import roc_auc_score
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.rules import SiteFacts, breaches
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins
 from p2pfl.learn.columns.tree_objectives import ONE
@@ -29,7 +29,7 @@ from p2pfl.tables.methods.tree_sites import TreeQuestion, TreeSite
 from p2pfl.tables.models.binned_rows import binned_cells, layout_of
 from p2pfl.tables.models.tree_model import GrownTrees
 from p2pfl.tables.models.xgboost_file import feature_names
-from tests.app.host.kit import Sites, course
+from tests.course.hosting.kit import Sites, course
 from tests.tables.methods.tree_kit import bin_numbers, model_of, setup_of, table_of
 from tests.tables.sums.test_engine import crashing, played, world_of
 

@@ -3,8 +3,8 @@
 import msgspec
 import numpy as np
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.tables.models.tree_model import TreeEnsemble
 
 

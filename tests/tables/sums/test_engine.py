@@ -12,11 +12,11 @@ import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError, MethodFailed
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted

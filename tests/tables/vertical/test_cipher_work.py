@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import privacy_notes
-from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.job import CipherJob
 from p2pfl.compute.processes import Processes
+from p2pfl.course.build import prepare
+from p2pfl.course.building.notes import privacy_notes
+from p2pfl.course.config import Config, from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.crypto.ciphertexts import Sealer
 
 pytest.importorskip("sklearn", reason="pip install scikit-learn")

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.simulation.run import simulate
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.tables.vertical.column_noise import noise_sizes, noisy_columns
 from tests.attacks.test_vertical import scores, shared

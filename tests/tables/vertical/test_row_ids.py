@@ -12,14 +12,14 @@ from unittest.mock import Mock
 import orjson
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.course.model_inputs import INPUTS
-from p2pfl.app.host.course_text import text_of
-from p2pfl.app.host.model_run import keep_inputs
-from p2pfl.app.simulation.checkpoint import Checkpoint
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.hosting.course_text import text_of
+from p2pfl.course.hosting.model_run import keep_inputs
+from p2pfl.course.model_inputs import INPUTS
+from p2pfl.course.simulation.checkpoint import Checkpoint
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import ConfigError

@@ -34,12 +34,12 @@ from p2pfl.learn.compression.pipeline import ErrorFeedback, Transform
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, as_buffer, is_finite
-from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
+from p2pfl.system.offload import offload, on_thread_if
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
 
 __all__ = ["STATISTICS", "Coded", "Squeezed", "coded_lengths", "compressed"]

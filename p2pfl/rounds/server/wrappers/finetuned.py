@@ -25,10 +25,10 @@ from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces, frozen, matching
-from p2pfl.offload import offload
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, Training, WrappedTraining
+from p2pfl.system.offload import offload
 
 __all__ = ["Tuned", "fit_newcomer", "tuned"]
 

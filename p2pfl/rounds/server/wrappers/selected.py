@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.compression.settings import UpSpec
-from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
@@ -28,6 +27,7 @@ from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.rounds.server.wrappers.compressed import coded_lengths
 from p2pfl.sums.trees.updates import TensorSpan
+from p2pfl.system.offload import offload
 
 __all__ = ["selected"]
 

@@ -15,11 +15,11 @@ from p2pfl.data.site_table import Numbers
 from p2pfl.errors import CourseError
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.methods.noisy.survey import CLEAR, CountColumns, CountRows, surveyed
 from p2pfl.tables.models.clusters import Clusters, first_centres, nearest, points_of
 from p2pfl.tables.sums.noisy import NoisyQuestion
+from p2pfl.tables.variables.design import Design
 
 __all__ = ["NoisyLloyd"]
 

@@ -19,8 +19,8 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.noisy_sums import RowTerms
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.models.binned_rows import held_rows
+from p2pfl.tables.variables.design import Design, Feature
 from p2pfl.text import name_key
 
 __all__ = ["LabelKind", "ListedMethod", "PublicColumns", "PublicRows", "RowQuestion"]

@@ -21,7 +21,6 @@ from p2pfl.data.site_table import Numbers
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, ProductTerms, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.portable import combined, portable_log, product, root_of, swept
 from p2pfl.tables.methods.noisy.measuring import MeasureModel, measured
 from p2pfl.tables.methods.noisy.public import LabelKind, ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.methods.noisy.survey import CLEAR, CountColumns, CountRows, NoisySurvey, surveyed
@@ -36,6 +35,7 @@ from p2pfl.tables.regression.estimates import (
 )
 from p2pfl.tables.regression.interactions import formula_terms
 from p2pfl.tables.sums.noisy import NoisyQuestion
+from p2pfl.tables.variables.portable import combined, portable_log, product, root_of, swept
 
 __all__ = ["NoisyGlm"]
 

@@ -15,12 +15,12 @@ from p2pfl.data.site_table import Numbers
 from p2pfl.errors import require
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.design import Feature
 from p2pfl.tables.methods.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.methods.noisy.survey import CLEAR, CountColumns, CountRows, Histogram, NoisySurvey, surveyed
 from p2pfl.tables.regression.tails import NORMAL_95
 from p2pfl.tables.summary.description import QUANTILES, REST, ColumnPart, ColumnStatistics, Statistics
 from p2pfl.tables.sums.noisy import NoisyQuestion
+from p2pfl.tables.variables.design import Feature
 
 __all__ = ["NoisyStatistics"]
 

@@ -20,9 +20,9 @@ from p2pfl.data.changes import DataChange
 from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.errors import CourseError
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
-from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.methods.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.sums.noisy import NoisyQuestion
+from p2pfl.tables.variables.design import Design, Feature
 
 __all__ = [
     "CLEAR", "CountColumns", "CountRows", "Histogram", "NoisySurvey", "counted", "grid_of", "nearest_counts",

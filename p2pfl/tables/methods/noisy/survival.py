@@ -17,12 +17,12 @@ from p2pfl.data.site_table import Numbers
 from p2pfl.errors import CourseError, require
 from p2pfl.privacy.noisy_sums import NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.portable import combined, gram, swept
 from p2pfl.tables.methods.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.methods.noisy.survey import CLEAR, CountColumns, CountRows, counted, grid_of, surveyed
 from p2pfl.tables.regression.survival import LogRank, SurvivalCurve, SurvivalResult, SurvivalStep
 from p2pfl.tables.regression.tails import NORMAL_95, chi_squared_tail
 from p2pfl.tables.sums.noisy import NoisyQuestion
+from p2pfl.tables.variables.portable import combined, gram, swept
 
 __all__ = ["NoisyCurves"]
 

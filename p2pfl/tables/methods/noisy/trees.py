@@ -20,13 +20,13 @@ from p2pfl.errors import require
 from p2pfl.learn.columns.tree_growing import BinLayout
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.tables.columns.portable import combined, portable_log
 from p2pfl.tables.methods.noisy.measuring import MeasureModel, measured
 from p2pfl.tables.methods.noisy.public import LabelKind, ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.tables.methods.noisy.survey import CountColumns, CountRows, NoisySurvey, surveyed
 from p2pfl.tables.models.binned_rows import TreeNodes, binned_cells, layout_of
 from p2pfl.tables.models.tree_model import GrownTrees, TreeEnsemble, TreeTask
 from p2pfl.tables.sums.noisy import MAX_SUMS, NoisyQuestion
+from p2pfl.tables.variables.portable import combined, portable_log
 
 __all__ = ["NoisyBoost"]
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.entropy import ByteCount, codec

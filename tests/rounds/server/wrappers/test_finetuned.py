@@ -9,8 +9,8 @@ from p2pfl.algorithms.personal.fedproto import FEDPROTO, FedProtoSettings
 from p2pfl.algorithms.personal.fedrep import FEDREP, FedRepSettings
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.hierarchical import HIERARCHICAL, HierarchicalSettings
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.specs import TrainSpec

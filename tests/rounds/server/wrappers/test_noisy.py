@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError, PrivacySpent, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model

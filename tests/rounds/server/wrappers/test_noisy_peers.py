@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, to_mapping
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.events import RoundEnded, RoundStarted
@@ -24,7 +24,7 @@ from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.world import World
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.packet import Packet
-from tests.app.host.kit import course, patients
+from tests.course.hosting.kit import course, patients
 from tests.rounds.election.peers import Peers
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]

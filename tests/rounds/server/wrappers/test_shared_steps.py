@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import Config
-from p2pfl.app.simulation.run import simulate
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import Config
+from p2pfl.course.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.noise.distributed import DistributedGradients
 from p2pfl.privacy.gaussian import noise_multiplier
 from p2pfl.privacy.noise import Keyed
-from tests.app.host.kit import Sites, course, patients, played
 from tests.benchmarks.private_heart import accuracy
+from tests.course.hosting.kit import Sites, course, patients, played
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.app.course.build import Setup
+from p2pfl.course.build import Setup
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from tests.rounds.election.peers import Peers
 from tests.rounds.server.wrappers.test_noisy_peers import charges, peers, prepared

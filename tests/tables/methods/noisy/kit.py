@@ -7,10 +7,10 @@ from unittest.mock import patch
 import numpy as np
 import polars as pl
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.runs.method_results import result_entries, result_of
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import Keyed

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import Outcome, simulate
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.learn.columns.boosted_trees import Trees, cuts_of, merged_cuts

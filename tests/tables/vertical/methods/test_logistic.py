@@ -11,12 +11,12 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping, load_config
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.config import from_mapping, load_config
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
 from p2pfl.crypto.ciphertexts import Sealer, from_bytes, to_bytes
 from p2pfl.crypto.paillier import generate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError

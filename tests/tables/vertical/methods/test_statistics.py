@@ -15,15 +15,15 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import privacy_notes
-from p2pfl.app.course.config import Config, from_mapping, load_config, to_mapping
-from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.disclosures import leaving
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.run import simulate
+from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
+from p2pfl.course.build import Setup, prepare
+from p2pfl.course.building.notes import privacy_notes
+from p2pfl.course.config import Config, from_mapping, load_config, to_mapping
+from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.policy.disclosures import leaving
+from p2pfl.course.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.course.simulation.run import simulate
 from p2pfl.crypto.ciphertexts import Sealer
 from p2pfl.crypto.paillier import generate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
@@ -32,7 +32,7 @@ from p2pfl.tables.vertical.comparison import tensor_of
 from p2pfl.tables.vertical.parties import Match, SelectColumns
 from p2pfl.tables.vertical.relevance import Relevance
 from p2pfl.tables.vertical.survey import PartyColumns, Survey, SurveyLabels
-from tests.app.host.kit import Sites, played
+from tests.course.hosting.kit import Sites, played
 from tests.end_to_end.process import free_port, node
 from tests.rounds.kit import At
 from tests.sweeps import full

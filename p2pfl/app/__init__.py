@@ -1,1 +1,0 @@
-"""The command line, course files, and everything that turns a course file into running nodes."""

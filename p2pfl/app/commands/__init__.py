@@ -1,1 +1,0 @@
-"""The commands of p2pfl, one per file."""

@@ -1,1 +1,0 @@
-"""Course files: how they are read, checked, identified and built."""

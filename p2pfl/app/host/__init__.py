@@ -1,1 +1,0 @@
-"""A node as a process on a host."""

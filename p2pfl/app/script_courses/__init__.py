@@ -1,1 +1,0 @@
-"""Runs the `Group` of a script as a course: with a server, or in gossip."""

@@ -1,1 +1,0 @@
-"""The parts that a course on tables brings: preparation, terms, report and predictor. See course/kinds.py."""

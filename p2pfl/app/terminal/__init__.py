@@ -1,1 +1,0 @@
-"""What commands show on a terminal, and their exit codes."""

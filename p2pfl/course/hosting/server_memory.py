@@ -1,0 +1,38 @@
+"""Warns a server, whose sites bring the model, before a run that cannot fit into this host's memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pfl.course.building.seats import training_seats
+from p2pfl.course.building.setup import Setup
+from p2pfl.course.shape import OWN_MODEL
+from p2pfl.host.monitoring.words import size
+from p2pfl.rounds.server.asynchronous import AsyncSettings
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.system.capacity import ram_bytes
+
+__all__ = ["check_server_memory"]
+
+_OWN_MODELS = 4  # a server holds four to six beside the updates; with the least, a run that fits gets no warning
+
+
+def check_server_memory(setup: Setup, seat: int, warn: Callable[[str], None]) -> None:
+    """It only warns, since swap may let the run through. Other seats than a server's or an edge server's pass."""
+    config, graph = setup.config, setup.topology.union
+    course = config.course
+    if config.model.name != OWN_MODEL or not isinstance(course, FedAvgSettings):
+        return
+    if seat in training_seats(config, graph):
+        return
+    clients = graph.degree(seat) - 1 if seat else graph.degree(seat)  # an edge server has a link to its server too
+    updates = course.rules.asked(clients)
+    if isinstance(course, AsyncSettings) and course.concurrency:
+        updates = min(updates, course.concurrency)
+    model_bytes = 4 * setup.model.layout.numel  # float32
+    needed = (updates + _OWN_MODELS) * model_bytes
+    if needed > ram_bytes():
+        warn(
+            f"this server needs about {size(needed)} of memory for {updates} updates of {size(model_bytes)} and its "
+            f"own models, but this host has {size(ram_bytes())}; use a larger host, or fewer sites in a round"
+        )

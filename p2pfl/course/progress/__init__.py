@@ -1,0 +1,1 @@
+"""Shows the progress of a course's rounds on a terminal."""

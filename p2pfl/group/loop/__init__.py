@@ -1,1 +1,0 @@
-"""A member's program: its calls, and its loops of rounds."""

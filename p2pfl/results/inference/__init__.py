@@ -1,0 +1,1 @@
+"""Applies the model of a run to new data, and exports it."""

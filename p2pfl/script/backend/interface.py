@@ -1,0 +1,116 @@
+"""The interface between a loop of rounds and its topology: the calls of a group, or the client of a course."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, NamedTuple, Protocol
+
+from p2pfl.errors import InvalidTree
+from p2pfl.group.calls.results import LoopTerms
+from p2pfl.group.status.counts import MeansCounted
+from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
+from p2pfl.script.backend.models import SharedModel
+from p2pfl.script.backend.noise import GroupNoise
+from p2pfl.script.backend.training_checks import TrainingChecks
+from p2pfl.script.local.state import LoopPlace
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
+from p2pfl.sums.trees.values import TreeAddend
+
+__all__ = ["GlobalModel", "LoopBackend", "RoundMean", "require_same_layout"]
+
+
+class GlobalModel(Protocol):
+    """The model that a member goes on from. In gossip, each member has its own."""
+
+    @property
+    def content(self) -> TreeBytes:
+        """Its bytes, in the layout of the loop's `form`. They may be shared, so nobody writes to them."""
+
+    @property
+    def rounds(self) -> int: ...
+
+
+class RoundMean(NamedTuple):
+    """The outcome of a round."""
+
+    model: GlobalModel | None
+    """None if the mean is lost."""
+    is_counted: bool
+    is_deferred: bool = False
+    """Whether the mean waits for this site, whose weight was 0. `model` is then the one with which the round began,
+    and the next `round_after` gives the same round again, unless the others have made the mean meanwhile."""
+    is_withdrawn: bool = False
+    """Whether this site had a weight, and has taken its update out of the sum, as an outlier does."""
+
+
+class LoopBackend(Protocol):
+    """One loop of one site."""
+
+    node: Node
+    gate: Gate
+    noise: GroupNoise
+    form: FlatTree[Any]
+    """The containers and types of the model, once the loop is open."""
+
+    @property
+    def common(self) -> GlobalModel:
+        """The latest one."""
+
+    @property
+    def place(self) -> LoopPlace: ...
+
+    @property
+    def patience(self) -> float:
+        """The largest of any site in the run."""
+
+    def begun_names(self) -> list[str] | None:
+        """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""
+
+    def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
+        """The block in which the loop first reads its model, and calls `open`."""
+
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+        """Offer this site's first weights. From now on, show each update and each mean to `checks`."""
+
+    async def round_after(self, last: int | None) -> int | None:
+        """Begin the next round, which starts from `common`; None after the last."""
+
+    async def pause(self, seconds: float) -> None:
+        """Wait so long after a deferred mean, or until the others have made it, or the loop is over."""
+
+    def note_loaded(self, model: GlobalModel) -> None:
+        """The script has got this model."""
+
+    def note_training(self, *, is_first: bool) -> None:
+        """The script gets its round now."""
+
+    def averaging(self) -> AbstractContextManager[None]:
+        """The block for `round_mean`. Raises UserError during another call."""
+
+    async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
+        """Raises InvalidTree."""
+
+    async def finish(self, rounds: int | None) -> None:
+        """End the loop for all members after so many rounds; None: after those of `common`."""
+
+    def close(self, *, was_entered: bool) -> None:
+        """The script has left the loop. One that was not entered may be tried again."""
+
+    def counts(self) -> MeansCounted | None:
+        """The number of this loop's means that each site was in; None if that is not known."""
+
+    def tell_if_finished(self, *, is_in_place: bool) -> None:
+        """Say why the loop has had no round."""
+
+
+def require_same_layout(present: TreeLayout, first: TreeLayout) -> None:
+    """Raise InvalidTree if the script has changed the tensors of its model within the loop."""
+    if present.digest != first.digest:
+        difference = present.difference(first, "at the start of the loop")
+        raise InvalidTree(
+            f"{difference}; give the model its tensors and types before the loop, in a new run; or end the loop "
+            "before you change them, and go on in a second one"
+        )

@@ -1,0 +1,69 @@
+"""A script's pooled call, and the copy of its pytree that either back end gets."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sized
+from contextlib import suppress
+from typing import Generic, NamedTuple, TypeVar
+
+from p2pfl.errors import (
+    InvalidTree,
+)
+from p2pfl.group.calls.identity import Operation
+from p2pfl.group.calls.round_calls import SourceLine
+from p2pfl.sums.narrow import WIDE_BITS
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.values import TreeAddend, check_values
+from p2pfl.system.offload import offload
+
+__all__ = ["SECOND_CALL", "ReadOnce", "TreeCall", "copy_tree", "read_at_once"]
+
+TreeT = TypeVar("TreeT")
+SECOND_CALL = "another call of this group is under way; await it first, or put both pytrees into one dict"
+
+
+class TreeCall(NamedTuple, Generic[TreeT]):
+    """A program's call of `start_from`, `average` or `sum`."""
+
+    operation: Operation
+    tree: TreeT
+    weight: float
+    name: str
+    line: SourceLine
+    bits: int = WIDE_BITS
+    has_changed_model: Callable[[], Awaitable[bool]] | None = None
+    """See `GroupRounds.has_changed_model`. None before the first loop."""
+
+    async def scores_changed_model(self, curves: Sized, weight: float) -> bool:
+        """Whether it adds numbers to these curves while the script's model is no longer that of its last loop."""
+        if self.has_changed_model is None or not curves or not weight:
+            return False
+        return await self.has_changed_model()
+
+
+class ReadOnce(Generic[TreeT]):
+    """Hands a copy of a tree to one call and lets go of it, so that the call can free its memory."""
+
+    def __init__(self, flat: FlatTree[TreeT]) -> None:
+        self._flat = flat
+
+    def __call__(self) -> FlatTree[TreeT]:
+        flat = self._flat
+        del self._flat
+        return flat
+
+
+async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
+    """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
+    flat = read()  # before the first wait, after which the program may change the tree
+    addend = TreeAddend(flat.lent or flat.content, weight)
+    if weight:  # numbers without a weight are never added, so they may be anything
+        await offload(flat.layout.numel, check_values, flat.layout, addend)
+    return flat.without_content(), addend
+
+
+def read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
+    """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
+    with suppress(InvalidTree):
+        return ReadOnce(read())
+    return read

@@ -1,0 +1,193 @@
+"""The objects that a script names in `local=`, and the optimizers that are found beside them."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
+from itertools import cycle
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from p2pfl.errors import ConfigError, require
+from p2pfl.journal.state import Pieces, dump
+from p2pfl.modules.stateful import access_to, default_generators
+from p2pfl.sums.trees.packing import Packer, Unpacker
+from p2pfl.sums.trees.walk import check_depth
+from p2pfl.text import joined
+from p2pfl.wire.arrays import is_array, is_torch
+
+if TYPE_CHECKING:
+    from p2pfl.modules.optimizers import FoundOptimizers
+
+__all__ = ["LocalObjects"]
+
+
+class LocalObjects:
+    """They are saved together with the default random generators."""
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        """Raises ConfigError."""
+        for number, each in enumerate(objects):
+            require(
+                access_to(each) is not None or isinstance(each, MutableMapping | list) or is_array(each),
+                f"local[{number}] is a {type(each).__name__}, which cannot be restored in place; pass an object with "
+                "state_dict and load_state_dict, or keep the value in a dict",
+            )
+            check_depth(each, f"local[{number}]", ConfigError)
+        self.found: FoundOptimizers | None = None
+        self.named = objects
+        self._objects = objects  # without those that are found
+        self.waiting: dict[str, Callable[[Any], None]] = {}  # each loads a saved optimizer that is not built yet
+        self._devices: list[str] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.named or self.found)
+
+    def __str__(self) -> str:
+        return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])
+
+    def find(self, name_of: Callable[[Any], str]) -> None:
+        """Add the torch optimizers of the model; see `FoundOptimizers`."""
+        from p2pfl.modules.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
+
+        self.found = FoundOptimizers(name_of, list(_members(self.named, set())))
+        self._objects = [each for each in self.named if not self.found.covers(each)]
+
+    def objects(self) -> tuple[Any, ...]:
+        return *self.named, *self._kept().values()
+
+    def steppers(self) -> list[Any]:
+        """The objects one by one, also within dicts and lists, and with each found optimizer and scheduler."""
+        parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
+        return list({id(each): each for each in (*_members(self.named, set()), *parts)}.values())
+
+    def _kept(self) -> dict[str, Any]:
+        return {} if self.found is None else self.found.kept()
+
+    def personal(self) -> list[Any]:
+        """The modules, tensors and arrays among them, also within dicts and lists. None of these may be sent."""
+        torch = sys.modules.get("torch")
+        kinds = (np.ndarray,) if torch is None else (np.ndarray, torch.Tensor, torch.nn.Module)
+        of_flax = getattr(sys.modules.get("flax.nnx"), "Module", ())
+        return [each for each in _members(self._objects, set()) if isinstance(each, (kinds, of_flax))]
+
+    def possible_averages(self) -> list[Any]:
+        """The modules among them, and the objects that keep a copy of parameters as those of diffusers do."""
+        kind = getattr(sys.modules.get("torch.nn"), "Module", ())
+        members = _members(self._objects, set())
+        return [each for each in members if isinstance(each, kind) or hasattr(each, "shadow_params")]
+
+    def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        """The parameter groups of the optimizers among them, each with the name of its class."""
+        optimizers = (each for each in _members(self.named, set()) if hasattr(each, "param_groups"))
+        return ((type(each).__name__, group) for each in optimizers for group in each.param_groups)
+
+    def note_devices(self, tensors: Iterable[Any]) -> None:
+        """Note the GPUs on which this process trains. `tensors`: the model's."""
+        trained = [*tensors, *(each for _, group in self._groups() for each in group.get("params", ()))]
+        devices = dict.fromkeys(str(each.device) for each in trained if is_torch(each))
+        self._devices = [each for each in devices if each not in ("cpu", "meta")]
+
+    def settings(self) -> dict[str, float]:
+        """The learning rates and other such numbers of the optimizers among them, by a name for messages."""
+        return {
+            f"{key} of {kind}'s parameter group {number}": value
+            for number, (kind, group) in enumerate(self._groups())
+            for key, value in group.items()
+            if type(value) is float and math.isfinite(value)
+        }
+
+    def file(self, about: Mapping[str, Any]) -> Pieces:
+        """The content of a file with their present state. Raises ConfigError."""
+        packer = Packer() if self.found is None else Packer(self.found.covers)
+        objects = [packer.pack(each, f"local[{number}]") for number, each in enumerate(self._objects)]
+        generators = {name: packer.pack(each, name) for name, each in default_generators().items()}
+        facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
+        return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer)})
+
+    def pack_found(self, packer: Packer) -> dict[str, Any]:
+        """One that cannot be saved is left out, and becomes `found.problem`."""
+        packed = {}
+        for key, each in self._kept().items():
+            assert self.found is not None, "it has found them"
+            try:
+                state = packer.pack(each.state_dict(), "its state")
+            except Exception as error:  # noqa: BLE001 - the class may be the user's own
+                problem = error.problem if isinstance(error, ConfigError) else error
+                cause = f"the {key.split()[0]} cannot be kept ({problem})"
+                self.found.problem = cause, "give it a state_dict with only tensors, numbers and texts"
+            else:
+                packed[key] = {"state": ["object", state], "has_stepped": self.found.has_stepped(each)}
+        return packed
+
+    def load(self, arrays: Mapping[str, Any], about: Mapping[str, Any], tensors: Iterable[Any], cure: str) -> None:
+        """Restore them from a parsed `file`. Raises ConfigError, which ends with `cure`. `tensors`: the model's."""
+        present = self._devices or ["cpu"]
+        moves = dict(zip(about["devices"], cycle(present)))
+        unpacker = Unpacker(arrays, tensors, moves, present[0])
+        given = self.settings()  # only a found optimizer can take a changed one
+        for number, (packed, each) in enumerate(zip(about["objects"], self._matching(about, cure), strict=False)):
+            _load(unpacker, packed, f"local[{number}], a {type(each).__name__},", cure, each)
+        for name, restored in self.settings().items():
+            first = about.get("settings", {}).get(name)
+            if first is not None and given.get(name, first) not in (first, restored):
+                raise ConfigError(
+                    f"the script now sets {name} to {given[name]:g}, which the saved {restored:g} would replace; set "
+                    f"it within the loop, in param_groups, or {cure}"
+                )
+        kept = self._kept()
+        for key, entry in about["found"].items():
+            loading = partial(_load, unpacker, entry["state"], f"the {key.split()[0]}", cure)
+            if key in kept:
+                loading(kept[key])
+            elif entry["has_stepped"]:  # and is no leftover of an earlier loop
+                self.waiting[key] = loading
+        saved = about["generators"]
+        moved = {new: saved[old] for old, new in moves.items() if old in saved}
+        for name, generator in default_generators().items():
+            if packed := moved.get(name, saved.get(name)):
+                unpacker.load(packed, generator)
+
+    def _matching(self, about: Mapping[str, Any], cure: str) -> list[Any]:
+        """The object for each one in a save, which may have optimizers and schedulers that are now found instead."""
+        parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
+        unique = [each for each in parts if _kinds(parts).count(type(each).__name__) == 1]
+        for objects in (self._objects, self.named):
+            if _kinds(objects) == about["kinds"]:
+                return list(objects)
+        by_kind = dict(zip(_kinds(unique), unique, strict=True))
+        if _kinds(self._objects) == [kind for kind in about["kinds"] if kind not in by_kind]:
+            rest = iter(self._objects)
+            return [by_kind[kind] if kind in by_kind else next(rest) for kind in about["kinds"]]
+        require(
+            not (self._objects and about["kinds"]),  # a script may begin or cease to have `local`
+            f"local has {joined(_kinds(self._objects))}, but the saved state has {joined(about['kinds'])}; pass the "
+            f"same objects in the same order, or {cure}",
+        )
+        return []
+
+
+def _load(unpacker: Unpacker, packed: Any, name: str, cure: str, target: Any) -> None:
+    try:
+        unpacker.load(packed, target)
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+        raise ConfigError(
+            f"{name} does not fit its saved state ({' '.join(str(error).split()):.300}); build it before the loop as "
+            f"it was when it was saved, with all its layers or parameter groups, or {cure}"
+        ) from error
+
+
+def _kinds(objects: Iterable[Any]) -> list[str]:
+    return [type(each).__name__ for each in objects]
+
+
+def _members(value: Any, seen: set[int]) -> Iterator[Any]:
+    if not isinstance(value, Mapping | list | tuple):
+        yield value
+    elif id(value) not in seen:
+        seen.add(id(value))
+        for child in value.values() if isinstance(value, Mapping) else value:
+            yield from _members(child, seen)

@@ -1,0 +1,268 @@
+"""Saves a site's local state when a round ends, restores it, and says when it does not match the global model."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+from typing import Any, NamedTuple
+
+from p2pfl.errors import ConfigError
+from p2pfl.formats.group_states import upgraded_local_facts
+from p2pfl.node.events import Event, Note, Trouble
+from p2pfl.privacy.gate import Gate
+from p2pfl.script.local.files import LocalFiles, SavedState, SiteRanks
+from p2pfl.script.local.objects import LocalObjects
+from p2pfl.sums.trees.packing import Packer
+
+__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
+
+_SLOW_SECONDS = 2.0  # a shorter save is always made
+_PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
+_SCHEDULE = "a scheduler in the local state is off by the same number of rounds, unless you step it by round.number"
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateBehind(Note):
+    """The local state has seen fewer rounds than the global model, or more, as that of a newcomer has."""
+
+    rounds: int
+    """Those that they lack; negative if they are ahead."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateUnsaved(Trouble):
+    """The local state cannot be saved."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateDamaged(Trouble):
+    """A file with the local state is skipped."""
+
+    problem: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.problem}; the save before it is loaded"
+
+
+class LoopPlace(NamedTuple):
+    """Says where a loop keeps its files. The speaker tells it to the other ranks."""
+
+    home: str | None
+    """None without a folder."""
+    stage: int
+    origin: str
+    skips_rounds: bool = False
+    """Whether a site gets only some of the rounds by design. That needs no warning."""
+    is_replay: bool = False
+    """Whether the first round begins from its own start, although it has its mean; see unended.py."""
+
+
+class LocalState:
+    """That of one loop on one rank. All methods block, and all ranks call them together, except for `leave`."""
+
+    def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Event], object]) -> None:
+        self.is_round_in_vain = False
+        """Whether the present round must leave no trace in the objects. `undo_round` then ends it."""
+        self._objects = objects
+        self._ranks = ranks
+        self._tell = tell
+        self._files: LocalFiles | None = None
+        self._rounds = 0  # after which the objects have their present state
+        self._seen = 0  # the rounds that they have taken part in
+        self._first_settings: dict[str, float] = {}  # as the script has given them at its first start
+        self._pace = 1.0  # the rounds of the group for each of those, when they were loaded
+        self._is_saved = True
+        self._last_save_ended = 0.0
+        self._last_save_seconds = 0.0
+        self._has_failed = False  # in the last save
+        self._has_told_of_slowness = False
+        self._skips_rounds = False
+        self._process = os.getpid()
+        self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
+
+    def restore(
+        self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_in_vain: bool = False
+    ) -> bool:
+        """Load the last save, for a global model after so many `rounds`. Returns whether there was one.
+
+        `tensors`: those of the model. `goes_on`: whether a round follows. `is_in_vain`: whether the script runs that
+        only to reach a call after its mean. Raises ConfigError and JournalError.
+        """
+        self._rounds = rounds
+        self._skips_rounds = place.skips_rounds
+        if place.home is None:
+            return False
+        self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
+        self._first_settings = self._objects.settings()
+        tensors = list(tensors)
+        self._objects.note_devices(tensors)
+
+        def is_usable(save: SavedState) -> bool:
+            """A replay runs all of its round, so it begins before a save from the middle of that."""
+            return not (place.is_replay and save.about["is_cut_short"] and save.about["rounds"] > rounds)
+
+        saved = files.read(is_usable)
+        for problem in files.problems:
+            self._tell(LocalStateDamaged(problem))
+        if saved is None:
+            self._objects.file({})  # what cannot be saved is refused before any training
+            if rounds and self._objects and not place.skips_rounds:
+                self._tell_of_missing(files, rounds)
+            return False
+        saved = saved._replace(about=upgraded_local_facts(saved.about))
+        self._load(files, saved, tensors)
+        self._first_settings = saved.about["settings"]
+        self._seen = saved.about["seen"]
+        # A replay is needless if the site has died just after the save at the end of that round.
+        self.is_round_in_vain = is_in_vain or (place.is_replay and saved.about["rounds"] > rounds)
+        if self.is_round_in_vain:
+            rounds += 1
+            self._rounds = rounds
+        self._pace = rounds / max(self._seen, 1)
+        lacking = rounds - saved.about["rounds"]
+        if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
+            self._tell_of_distance(rounds)
+        elif goes_on and saved.about["is_cut_short"]:
+            self._tell_of_cut(rounds)
+        return True
+
+    def _restore_at_step(self, key: str, state: Any) -> bool:
+        """Load an optimizer that the script has built or completed only within the loop."""
+        loading = self._objects.waiting.pop(key, None)
+        if loading is not None:
+            loading(state)
+        state.undo_catching_up(self._pace)
+        return loading is not None
+
+    def check_saved(self, gate: Gate) -> None:
+        """Raises PolicyError if a restart would lose an optimizer or a schedule. Without a folder, nothing resumes."""
+        found = self._objects.found
+        if found is None or self._files is None:
+            return
+        if self._last_save_ended == 0:  # from then on, each save finds out
+            self._objects.pack_found(Packer())
+        found.check_twins()
+        if found.problem is not None:
+            cause, cure = found.problem
+            gate.stop("unsaved_state", f"{cause}, so a restart would lose its state", cure)
+
+    def begin_round(self, number: int) -> None:
+        """Note that the global model has got so many rounds."""
+        if self._objects.found is not None:
+            self._objects.found.round += 1
+            self._objects.found.restore = self._restore_at_step
+        if self.is_round_in_vain:
+            return
+        if number > self._rounds and self._files is not None and not self._skips_rounds:
+            self._tell_of_distance(number)
+        self._rounds = number
+
+    def undo_round(self, tensors: Iterable[Any]) -> None:
+        """Load the save again that `restore` has loaded. Raises ConfigError and JournalError."""
+        assert self._files is not None, "it has had a save"
+        self.is_round_in_vain = False
+        if (saved := self._files.read()) is not None:
+            self._load(self._files, saved, tensors)
+
+    def _load(self, files: LocalFiles, saved: SavedState, tensors: Iterable[Any]) -> None:
+        cure = f"delete {files.pattern} to begin the local state anew"
+        about = upgraded_local_facts(saved.about)
+        if about["rounds"] < self._rounds and not about["kinds"]:
+            about["generators"] = {}  # an update that has left since may have their next numbers as its noise
+        self._objects.load(saved.arrays, about, tensors, cure)
+
+    def end_round(self, *, is_last: bool, is_skipped: bool = False) -> None:
+        """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
+        with self._turn:
+            self._rounds += 1
+            self._seen += 1
+            while self._objects.waiting and not is_skipped:  # a quiet round may build no optimizer
+                kind = self._objects.waiting.popitem()[0].split()[0]
+                self._tell(Note(f"the script no longer has the {kind} of its last start, so that state is dropped"))
+            if (files := self._files) is None or not self._objects:
+                return
+            began = monotonic()
+            is_slow = self._last_save_seconds > _SLOW_SECONDS
+            is_early = is_slow and began - self._last_save_ended < _PAUSE * self._last_save_seconds
+            if any(self._ranks.exchange(is_early)) and not is_last:
+                self._is_saved = False
+                self._tell_of_slowness()
+                return
+            self._note_save(files.agree(self._write(files, is_cut_short=False)))
+            self._last_save_ended = monotonic()
+            self._last_save_seconds = self._last_save_ended - began
+
+    def leave(self, *, has_averaged: bool) -> None:
+        """Save what is due when the script leaves its loop. `has_averaged`: whether it leaves a round after the mean.
+
+        It waits for no other rank, since that may be stuck in a collective after an error.
+        """
+        if self._files is None or not self._objects or os.getpid() != self._process:  # a forked child drops its copy
+            return
+        with self._turn:
+            if self.is_round_in_vain or (self._is_saved and not has_averaged):
+                return
+            self._rounds += has_averaged
+            self._seen += has_averaged
+            try:
+                self._note_save(self._write(self._files, is_cut_short=has_averaged))
+            except ConfigError as error:  # `break` cannot raise
+                self._tell(LocalStateUnsaved(str(error)))
+
+    def _write(self, files: LocalFiles, *, is_cut_short: bool) -> str:
+        facts = {"rounds": self._rounds, "is_cut_short": is_cut_short, "settings": self._first_settings}
+        return files.write(lambda about: self._objects.file(about | facts | {"seen": self._seen}))
+
+    def _note_save(self, problem: str) -> None:
+        if problem and not self._has_failed:
+            cure = "make room on that disk; until then, a restart gets the last local state that was saved"
+            self._tell(LocalStateUnsaved(f"{problem}; {cure}"))
+        self._has_failed = bool(problem)
+        self._is_saved = not problem
+
+    # -- sentences ---------------------------------------------------------------------------------------------------
+
+    def _tell_of_distance(self, rounds: int) -> None:
+        lacking = rounds - self._seen
+        if not lacking or not str(self._objects):  # a repeated round has made up for a missed one
+            return
+        distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
+        sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"
+        self._tell(LocalStateBehind(f"{sentence}, and is used as it is; {_SCHEDULE}", lacking))
+
+    def _tell_of_missing(self, files: LocalFiles, rounds: int) -> None:
+        sentence = (
+            f"the local state ({self._objects}) begins anew, {_rounds(rounds)} behind the global model, since there "
+            f"is no file {files.pattern}; if this site had one, restore it from a backup and start again; {_SCHEDULE}"
+        )
+        self._tell(LocalStateBehind(sentence, rounds))
+
+    def _tell_of_cut(self, number: int) -> None:
+        sentence = (
+            f"the script has left round {number} after its mean, by break or an error, so the local state "
+            f"({self._objects}) lacks the rest of that round, such as the step of a scheduler"
+        )
+        self._tell(LocalStateBehind(sentence, 0))
+
+    def _tell_of_slowness(self) -> None:
+        if not self._has_told_of_slowness:
+            self._has_told_of_slowness = True
+            seconds = self._last_save_seconds
+            sentence = (
+                f"saving the local state takes {seconds:.0f} s, so it is saved only at the end and about every "
+                f"{(_PAUSE + 1) * seconds:.0f} s. To save it after each round, use a faster disk or longer rounds"
+            )
+            self._tell(Note(sentence))
+
+
+def _rounds(count: int) -> str:
+    return "1 round" if count == 1 else f"{count} rounds"

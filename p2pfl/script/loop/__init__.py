@@ -1,0 +1,1 @@
+"""A script's stay in a run, and its loops of rounds."""

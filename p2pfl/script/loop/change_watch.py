@@ -1,0 +1,127 @@
+"""Notices the changes of a model that no mean will get, so that none is dropped or scored in silence."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pfl.errors import UserError
+from p2pfl.script.backend.models import SharedModel, memory_of
+from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
+from p2pfl.sums.trees.layout import CHUNK, TreeBytes, named_statistics
+from p2pfl.sums.trees.walk import walk
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["ChangeWatch", "ModelEdit"]
+
+_COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
+_UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
+_WHOLE = "the model"  # stands for the name of a tensor, if the tensors themselves are others
+_BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
+
+
+class ModelEdit(NamedTuple):
+    """A change of the model since its last load."""
+
+    name: str
+    is_weight: bool
+    """Otherwise it is a buffer, which a forward pass may have moved, as it does a codebook."""
+
+
+class ChangeWatch:
+    """Finds changes until one of a weight is found. Its comparisons block."""
+
+    def __init__(self, model: SharedModel) -> None:
+        self._model = model
+        self._watches_loads = True
+        self._loaded: tuple[FlatTree[Any], TreeBytes] | None = None
+        self._found: tuple[TreeBytes, Any] | None = None  # see `holder_of`
+
+    @property
+    def numel(self) -> int:
+        """The entries that the comparisons read."""
+        return 0 if self._loaded is None else self._loaded[0].layout.numel
+
+    def note_load(self, form: FlatTree[Any], content: TreeBytes) -> None:
+        self._found = None
+        if self._watches_loads:
+            self._loaded = form, content
+
+    def forget_load(self) -> None:
+        """Record that the model is meant to differ from what was loaded last."""
+        self._loaded = None
+
+    def holder_of(self, content: TreeBytes) -> Any:
+        """The model's tree if `edit` has just found these very numbers in it; otherwise None."""
+        return self._found[1] if self._found is not None and self._found[0] is content else None
+
+    def forget_finding(self) -> None:
+        """Call it before the script runs again."""
+        self._found = None
+
+    def edit(self) -> ModelEdit | None:
+        """The change since the last load, apart from running statistics."""
+        loaded = self._loaded
+        self._loaded = None
+        if loaded is None or not (changed := self._changed(*loaded)):
+            return None
+        layout = loaded[0].layout
+        running = {layout.leaves[at].name for at in named_statistics(layout)}
+        names = [name for name in changed if name not in running and not _BY_FORWARD.search(name)]
+        weights = self._weights_among(names) if names else []
+        if weights:
+            self._watches_loads = False  # the loop ends now, unless the site accepts such changes
+            return ModelEdit(weights[0], is_weight=True)
+        return ModelEdit(names[0], is_weight=False) if names else None
+
+    def _weights_among(self, names: list[str]) -> list[str]:
+        """Masks count as weights. An embedding with `max_norm` does not, since each lookup rescales its rows."""
+        module = self._model.module
+        if module is None or names == [_WHOLE]:
+            return names
+        shared = self._model.shared()
+        tables = (each for each in module.modules() if getattr(each, "max_norm", None))
+        rescaled = {id(weight) for table in tables for weight in table.parameters(recurse=False)}
+        weights = set(map(id, module.parameters())) - rescaled
+        return [name for name in names if id(shared[name]) in weights or "mask" in name]
+
+    def difference(self, form: FlatTree[Any], content: TreeBytes) -> str:
+        """The name of the first shared tensor that lacks these numbers; empty if there is none."""
+        return next(iter(self._changed(form, content)), "")
+
+    def _changed(self, form: FlatTree[Any], content: TreeBytes) -> list[str]:
+        try:
+            tree = self._model.shared()
+            if "jax" in sys.modules and any(map(_is_donated, walk(tree)[0])):
+                return [_WHOLE]
+            leaves, present = FlatTree.form_of(tree)
+        except UserError:  # the next mean says what is wrong with it
+            return []
+        if present.layout.leaves != form.layout.leaves:
+            return [_WHOLE]
+        loaded = (entries for _, entries in form.layout.views(content))
+        changed = {at for at, is_same in enumerate(map(_has_bytes, leaves, loaded)) if not is_same}
+        if not changed:
+            self._found = content, tree
+            return []
+        lasts = {memory_of(leaf): at for at, (_, leaf) in enumerate(walk(tree)[0])}  # a tied tensor has its last load
+        return [leaves[at].spec.name for at in lasts.values() if at in changed]
+
+
+def _is_donated(named: tuple[str, Any]) -> bool:
+    """Whether a step of JAX has consumed a leaf, which then cannot be read."""
+    _, leaf = named
+    return hasattr(leaf, "is_deleted") and bool(leaf.is_deleted())
+
+
+def _has_bytes(leaf: TreeLeaf, entries: Vector) -> bool:
+    bits = _UNSIGNED[entries.itemsize]  # NaN is then equal to itself
+    present = leaf.raw().view(bits)
+    expected = entries.view(bits)
+    for start in range(0, len(present), _COMPARED):
+        if np.count_nonzero(present[start : start + _COMPARED] != expected[start : start + _COMPARED]):
+            return False
+    return True

@@ -1,0 +1,91 @@
+"""The phases of a member's loop of rounds, each with the data that it needs.
+
+    LoopUnopened -> LoopOpening -> LoopEntered -> RoundTraining -> RoundAveraging
+                                                       ^                |
+                                                       +----------------+-- the mean is loaded, or its call has failed
+                                                       +-- FragmentDue -+   with overlap
+                                                       +-- RoundLost ---+
+                                                       +- RoundDeferred +
+
+`advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase but the first.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.script.peers.overlap import TravellingMean
+from p2pfl.sums.vectors import Vector
+
+__all__ = [
+    "FragmentDue", "LoopClosed", "LoopEntered", "LoopOpening", "LoopPhase", "LoopUnopened", "RoundAveraging",
+    "RoundDeferred", "RoundLost", "RoundTraining",
+]  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class LoopUnopened:
+    """The script has not begun to iterate."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoopOpening:
+    """The member waits for the global model."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoopEntered:
+    """The member has the global model, and waits for its first round."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundTraining:
+    """The script trains. With overlap, the mean of the round before is `travelling` meanwhile."""
+
+    number: int
+    travelling: TravellingMean | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RoundAveraging:
+    """The script has called `round.average`. A mean is `travelling` until that call has received it."""
+
+    number: int
+    travelling: TravellingMean | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FragmentDue:
+    """This round's fragment leaves when the next round begins."""
+
+    number: int
+    call: GroupCall
+
+
+@dataclass(frozen=True, slots=True)
+class RoundLost:
+    """The mean of this round is lost. The member repeats it from its own `weights`; None: the model still has them."""
+
+    number: int
+    weights: Vector | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RoundDeferred:
+    """The mean of this round waits for this member, which had no usable update. It gets the round after a pause."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class LoopClosed:
+    """The loop has ended, or has failed to open."""
+
+    was_entered: bool
+
+
+LoopPhase = (
+    LoopUnopened | LoopOpening | LoopEntered | RoundTraining | RoundAveraging | FragmentDue | RoundLost | RoundDeferred
+    | LoopClosed
+)  # fmt: skip

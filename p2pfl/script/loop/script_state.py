@@ -1,0 +1,240 @@
+"""The model and the local state of a script on one rank, and what happens to them between two rounds."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+
+from p2pfl.node.events import Event, Note
+from p2pfl.privacy.gate import Gate
+from p2pfl.script.backend.models import memory_of, shared_model
+from p2pfl.script.backend.settings import LoopSettings
+from p2pfl.script.local.files import SiteRanks
+from p2pfl.script.local.objects import LocalObjects
+from p2pfl.script.local.state import LocalState, LoopPlace
+from p2pfl.script.local.undo import FiniteState, ScheduleMark
+from p2pfl.script.loop.change_watch import ChangeWatch, ModelEdit
+from p2pfl.script.loop.skips import RoundEnd
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeBytes
+from p2pfl.sums.trees.walk import walk
+from p2pfl.system.offload import offload
+from p2pfl.wire.arrays import is_torch
+
+if TYPE_CHECKING:
+    from p2pfl.modules.optimizer_state import OptimizerState
+
+__all__ = ["ScriptState"]
+
+ResultT = TypeVar("ResultT")
+
+
+class _OpenRound(NamedTuple):
+    """The round that the script is in."""
+
+    number: int
+    point: Literal["training", "averaging", "averaged", "deferred"]
+    is_skipped: bool = False
+
+
+class ScriptState:
+    """Saves and restores `local`, and finds the changes that the global model would replace."""
+
+    def __init__(self, model: Any, settings: LoopSettings, ranks: SiteRanks, emit: Callable[[Event], object]) -> None:
+        """`emit`: is called on the event loop. Raises UserError."""
+        objects = LocalObjects(settings.local)
+        self.model = shared_model(model, objects.personal())
+        self.local = objects
+        may_have_optimizer = self.model.module is not None or any(map(is_torch, self.model.tensors()))
+        self.needs_restoring = bool(objects) or may_have_optimizer
+        self._notices: deque[Event] = deque()  # from other threads, too
+        self._local = LocalState(objects, ranks, self._notices.append) if self.needs_restoring else None
+        self._changes = ChangeWatch(self.model)
+        self._has_overlap = settings.overlap
+        self._count = settings.count
+        self._is_endless = settings.is_endless
+        self._finite: FiniteState | None = None  # in an endless loop, once the state is restored
+        self._has_told_of_undoing = False
+        self._unsaved: list[OptimizerState] = []  # those that were found, if no folder keeps them
+        self._schedule = ScheduleMark(())  # at the start of the round
+        self._deferred: int | None = None  # a round that the script has ended, and may get again
+        self._emit = emit
+        self._round: _OpenRound | None = None
+        self._edit: ModelEdit | None = None  # after the last mean
+        self._has_told_of_buffer = False
+        self._dropped: Note | None = None  # when the loop was left
+        self._has_told_of_score = False
+
+    def find_optimizers(self) -> None:
+        """Call it before the loop opens, since the back end keeps the start of a round only for a local state."""
+        if self.local.found is not None or self._local is None or "torch.optim" not in sys.modules:
+            return
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+        leaves = walk([self.model.shared(), personal_tensors(self.local.personal())])[0]
+        if self.model.module is None:  # a state dict has other objects for the same memory
+            places = {memory_of(leaf): name for name, leaf in leaves}
+            self.local.find(lambda tensor: "" if hasattr(tensor, "materialize") else places.get(memory_of(tensor), ""))
+        else:
+            names = {id(leaf): name for name, leaf in leaves}
+            self.local.find(lambda tensor: names.get(id(tensor), ""))
+
+    def check_saved(self, gate: Gate) -> None:
+        if self._local is not None:
+            self._local.check_saved(gate)
+
+    def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
+        """Give the model these numbers."""
+        self.model.load(form, content, self._changes.holder_of(content))
+        self._changes.note_load(form, content)
+
+    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
+        """See `LocalState.restore`."""
+        local = self._local
+        assert local is not None, "it needs restoring"
+        self.needs_restoring = False
+        found = self.local.found
+        if self._is_endless:  # its sites come and go, so a state that lacks some rounds needs no note
+            place = place._replace(skips_rounds=True)
+        elif place.home is None and found is not None:  # DP-SGD charges the steps in a state that is kept
+            self._unsaved = found.states()
+            found.forget()
+        restoring = partial(local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_in_vain=is_in_vain)
+        is_restored = await self._in_thread(restoring)
+        if self._is_endless:
+            self._finite = await asyncio.to_thread(FiniteState, self.local, self.model.module)
+        return is_restored
+
+    async def end_deferral(self, rounds: int) -> None:
+        """Call it once the next round is known. `rounds`: those of the global model. Raises ConfigError."""
+        deferred = self._deferred
+        self._deferred = None
+        if deferred is None or self._local is None:
+            return
+        if rounds > deferred:  # the others have made its mean meanwhile, so it has been a round like any other
+            await self._in_thread(partial(self._local.end_round, is_last=rounds >= self._count, is_skipped=True))
+        elif self._schedule.schedulers:  # the script will step them again for the same round
+            self._schedule.rewind()
+
+    def begin_round(self, number: int) -> None:
+        self._round = _OpenRound(number, "training")
+        self._changes.forget_finding()
+        if self._local is not None:
+            unsaved = (part for each in self._unsaved for part in each.parts())
+            self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
+            self._local.begin_round(number)
+            self._tell()
+
+    def begin_average(self, number: int) -> None:
+        if self._round == _OpenRound(number, "training"):
+            self._round = _OpenRound(number, "averaging")
+            self._changes.forget_load()
+
+    async def undo_training(self) -> bool:
+        """Reload the last finite local state, after a bad update. Returns whether that has changed anything."""
+        if self._finite is None:
+            return False
+        return await asyncio.to_thread(self._finite.renew, self.model.tensors(), is_after_bad_update=True)
+
+    def end_average(self, number: int, end: RoundEnd) -> None:
+        if self._round == _OpenRound(number, "averaging"):
+            self._round = _OpenRound(number, "deferred" if end.is_deferred else "averaged", end.is_skipped)
+
+    async def end_round(self) -> None:
+        """Call it when the script asks for the next round. Raises ConfigError."""
+        ended = self._round
+        if ended is None or ended.point == "training":  # the loop raises for a round without a mean
+            return
+        self._round = None
+        local = self._local
+        if ended.point == "deferred":
+            self._deferred = ended.number
+        if local is not None and not local.is_round_in_vain:
+            await self._in_thread(partial(self._save, local, ended))
+        self._edit = await offload(self._changes.numel, self._changes.edit)
+        # This follows the review, since a local object may hold the model, and put older weights back.
+        if local is not None and local.is_round_in_vain:
+            await self._in_thread(partial(local.undo_round, self.model.tensors()))
+        self._tell()
+
+    def _save(self, local: LocalState, ended: _OpenRound) -> None:
+        self._keep_finite(ended)
+        if ended.point != "deferred":  # a restart gets that round again, and must begin it as this start has
+            local.end_round(is_last=ended.number + 1 >= self._count, is_skipped=ended.is_skipped)
+
+    def _keep_finite(self, ended: _OpenRound) -> None:
+        """Call it before each save. A moment that has overflowed, or an empty batch, leaves the update finite."""
+        if self._finite is None or not self._finite.renew(self.model.tensors()):
+            return
+        self._changes.forget_load()  # a local object may hold the model, and have put older weights back
+        if not (ended.is_skipped or self._has_told_of_undoing):
+            self._has_told_of_undoing = True
+            self._notices.append(Note("a part of the local state is not finite, so it gets its last finite value"))
+
+    def refuse_edit(self, gate: Gate) -> None:
+        """Call it after `end_round`, before a load drops a change from after the mean. Raises PolicyError."""
+        edit = self._edit
+        self._edit = None
+        if edit is None:
+            return
+        cause = f"{edit.name} was changed after the mean, and the global model replaces that change"
+        if edit.is_weight:
+            when = "after the loop" if self._has_overlap else "at the top of the next round or after the loop"
+            gate.stop("dropped_change", cause, f"make it {when}, or name its layer in local= in a new run")
+        elif not self._has_told_of_buffer:
+            self._has_told_of_buffer = True
+            self._emit(Note(f"{cause}; to keep it, make it before round.average()"))
+
+    def leave(self) -> None:
+        """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
+        self._changes.forget_finding()  # the script may have run since, as after an error
+        if self.local.found is not None:
+            self.local.found.close()
+        left = self._round
+        self._round = None
+        edit = None if left is None else self._changes.edit()
+        if left is not None and edit is not None and edit.is_weight:
+            self._dropped = Note(  # `break` cannot raise, and the loop does end with a valid model
+                f"the loop was left in round {left.number + 1}, and the global model has replaced the change of "
+                f"{edit.name}; to keep it, make it before round.average() or after the loop"
+            )
+        # At any other point, the state may be in mid-step, or have the steps of a round that is still to come.
+        if self._local is not None and left is not None and left.point == "averaged":
+            self._keep_finite(left)
+            self._local.leave(has_averaged=True)
+        elif self._local is not None and left is None and self._deferred is None:
+            self._local.leave(has_averaged=False)
+        self._tell()
+
+    def tell_of_dropped(self) -> None:
+        """Call it once it is known that no error has ended the loop. After one, the drop needs no note."""
+        if self._dropped is not None:
+            self._emit(self._dropped)
+            self._dropped = None
+
+    async def has_other_model(self, form: FlatTree[Any], content: TreeBytes) -> bool:
+        """Whether the model lacks these numbers, with which its loop has ended. It says so the first time."""
+        name = await offload(form.layout.numel, self._changes.difference, form, content)
+        if name and not self._has_told_of_score:
+            self._has_told_of_score = True
+            self._emit(
+                Note(
+                    f"{name} was changed after the loop, so the numbers that are pooled now are shown with '(changed "
+                    "model)'; to make the best round the run's result, load it at the top of one more round"
+                )
+            )
+        return bool(name)
+
+    async def _in_thread(self, work: Callable[[], ResultT]) -> ResultT:
+        try:
+            return await asyncio.to_thread(work)
+        finally:
+            self._tell()
+
+    def _tell(self) -> None:
+        while self._notices:
+            self._emit(self._notices.popleft())

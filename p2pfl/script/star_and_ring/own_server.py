@@ -1,0 +1,51 @@
+"""The server of a course within an asyncio program: the work behind `Group.serve`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+from p2pfl.errors import CourseError, require
+from p2pfl.group.member.site import GroupOptions
+from p2pfl.script.loop.argument_words import advice_in_arguments
+from p2pfl.script.loop.group_roles import GroupRoles
+from p2pfl.script.star_and_ring.coordinator import DESERTED, coordinate_trial
+from p2pfl.script.star_and_ring.neighbours import Neighbours
+from p2pfl.script.star_and_ring.place import CoursePlace
+from p2pfl.script.star_and_ring.record import RunHome
+from p2pfl.script.star_and_ring.seat import ScriptSeat
+
+__all__ = ["serve"]
+
+
+async def serve(given: GroupOptions) -> None:
+    """Raises UserError, ListenFailed and CourseError."""
+    with advice_in_arguments(given):
+        await _serve(given)
+
+
+async def _serve(given: GroupOptions) -> None:
+    place = CoursePlace(given, trains=False)
+    require(bool(place.course.coordinators), "this topology has no server; enter the group at every site instead")
+    require(bool(given.node or given.listen or given.relays), "listen is missing; give one such as 0.0.0.0:7700")
+    require(given.noise is None, "noise is given, but a server does not train; pass it at the sites")
+    async with AsyncExitStack() as held:
+        place.take_folder(held)
+        options = place.node_options()
+        if not given.peers:  # Without a name, the server would store the run of whichever site comes first.
+            RunHome(options.runs).update(name=given.run)
+        await coordinate_trial(place.course, options, place.process, partial(_with_own_roles, given))
+        if not RunHome(options.runs).facts.has_left:
+            raise CourseError(f"{DESERTED}; to resume the run, start the server and the sites again")
+
+
+@asynccontextmanager
+async def _with_own_roles(given: GroupOptions, seat: ScriptSeat) -> AsyncIterator[None]:
+    seat.is_own_program = True
+    seat.meeting.hear_patience(given.patience)
+    seat.node.members.index_of = Neighbours(seat.meeting).index_of
+    roles = GroupRoles(given.roles)
+    async with roles.on(seat.node):
+        roles.start()
+        yield

@@ -1,0 +1,1 @@
+"""The global models that the folder of a script keeps."""

@@ -1,0 +1,1 @@
+"""Options, their parser, output on a terminal, and exit codes."""

@@ -1,0 +1,29 @@
+"""Lets SIGTERM end a node that is not running yet. This module loads before all slow ones."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import NoReturn
+
+from p2pfl.terminal.exit_codes import Exit
+
+__all__ = ["exit_on_sigterm", "exits_on_sigterm"]
+
+
+def exit_on_sigterm() -> None:
+    """Exit with code 0 on SIGTERM, until an event loop takes the signal over. Call it only in a process of our own.
+
+    Without a handler, the system would drop the signal in process 1 of a container. A node that is loading has no
+    peer to say goodbye to, and its files survive an end at any moment.
+    """
+    signal.signal(signal.SIGTERM, _exit)
+
+
+def exits_on_sigterm() -> bool:
+    """Whether `exit_on_sigterm` is in force."""
+    return signal.getsignal(signal.SIGTERM) is _exit
+
+
+def _exit(number: int, frame: object) -> NoReturn:
+    os._exit(Exit.DONE)

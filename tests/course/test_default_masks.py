@@ -1,0 +1,199 @@
+"""On hosts, a course that names no privacy has masks, or is refused until the sites accept that it has none."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from p2pfl.cli.doctor.doctor import _hashes_of
+from p2pfl.cli.hub_search import open_search
+from p2pfl.cli.main import main
+from p2pfl.course.build import prepare
+from p2pfl.course.catalogue import CATALOGUE
+from p2pfl.course.config import course_hash, from_mapping, load_config, to_mapping
+from p2pfl.course.hosting.joining.resume import begin
+from p2pfl.course.hosting.options import host_command
+from p2pfl.course.hosting.stored_settings import with_stored_defaults
+from p2pfl.course.hosting.trainer_node import TrainerNode
+from p2pfl.course.runs.run_folder import RunMark
+from p2pfl.course.simulation.notes import start_lines
+from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.studies.runners.training_jobs import TrainingJobs
+from p2pfl.terminal.console import Display
+from p2pfl.wire.packet import Body
+from p2pfl.wire.reveals import Reveals
+from tests.course.hosting.kit import Sites, patients, played
+
+pytestmark = pytest.mark.slow
+SENDERS = [
+    name for name, entry in CATALOGUE.items() if entry.kind not in ("tables", "vertical") and entry.sends != "nothing"
+]
+MASKED = """fedavg hierarchical fedprox scaffold feddyn fedopt fedavgm diloco fednova qfedavg fedswa entropysgd flit
+fedbn fedper lgfedavg ditto fedrep fedbabu perfedavg fedem fedproto fedmd pfedme apfl dpsgd""".split()  # noqa: SIM905
+NEEDS = {
+    "dpsgd": "--topology.family full",
+    "hierarchical": "--topology.n 9",
+    "feddf": "--data.public 0.1",
+    "fedmd": "--data.public 0.1",
+    "fedbn": "--course.private *.bias",
+}
+IN_THE_CLEAR = {Reveals.UPDATE, Reveals.OWN_MODEL, Reveals.PLAIN_SUMS}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("course.toml").write_text('[course]\nname = "fedavg"\nrounds = 1\n[topology]\nn = 4\n')
+
+
+@pytest.fixture
+def wiretap(monkeypatch: pytest.MonkeyPatch) -> set[Reveals]:
+    """The kinds of all messages that any node has encoded for the wire."""
+    kinds, init = set(), Body.__init__
+
+    def tapped(body: Body, *arguments, **named) -> None:
+        init(body, *arguments, **named)
+        kinds.add(body.reveals)
+
+    monkeypatch.setattr(Body, "__init__", tapped)
+    return kinds
+
+
+class Agreeing(Sites):
+    """Hosts that all give the same options, the hub too."""
+
+    def __init__(self, base: Path, config, **words: bool) -> None:
+        super().__init__(base, config)
+        self.unmasked = words.pop("unmasked", False)
+        self._words = words
+
+    def enrolment(self, node, data="", **options):
+        return super().enrolment(node, data, **options, **self._words)
+
+
+def has_runs() -> bool:
+    return any(Path().glob("runs/*/"))
+
+
+def initialised(*options: str) -> str:
+    """The course file that `p2pfl init` writes."""
+    Path("course.toml").unlink()
+    assert main(["init", *options]) == 0
+    return Path("course.toml").read_text()
+
+
+def hosted(options: str = ""):
+    return host_command(["--course", "course.toml", "--listen", "127.0.0.1:0", *options.split()])
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in MASKED else pytest.param(name, marks=pytest.mark.sockets) for name in SENDERS]
+)
+async def test_each_algorithm_is_masked_on_hosts_or_refused_with_the_word(
+    name: str, tmp_path: Path, wiretap: set[Reveals]
+) -> None:
+    options, config, data = hosted(f"--course.name {name} --data.subsample 0.2 {NEEDS.get(name, '')}")
+    assert config.shape.masks_updates == (name in MASKED)
+    if name not in MASKED:
+        with pytest.raises(PolicyError, match=r"cannot have secure aggregation \(.+\).*--unmasked") as refusal:
+            await TrainerNode(options, config, data).run()
+        assert refusal.value.rules == ("unmasked",) and not has_runs()
+        return
+    sites = Agreeing(tmp_path, config, may_be_left_out=bool(config.shape.absence_cause))
+    await played(sites, dict.fromkeys(range(1, config.topology.n), ""))
+    of_edges = {Reveals.UPDATE} if name == "hierarchical" else set()  # they pass on the means of their clients
+    assert Reveals.MASKED_UPDATE in wiretap and wiretap & IN_THE_CLEAR == of_edges
+
+
+async def test_three_hosts_of_init_send_no_update_and_get_the_plain_model(tmp_path: Path, wiretap, capsys) -> None:
+    files = [patients(tmp_path / f"{seat}.csv", 200) for seat in range(3)]
+    assert "mask" in initialised("--data", files[0], "--label", "diagnosis", "--course.rounds", "2")
+    assert "--unmasked" not in capsys.readouterr().out
+    others = {1: files[1], 2: files[2]}
+    masked = await played(Agreeing(tmp_path / "masked", hosted()[1]), others)
+    assert Reveals.MASKED_UPDATE in wiretap and not wiretap & IN_THE_CLEAR
+    plain = await played(Agreeing(tmp_path / "plain", hosted("--unmasked")[1], unmasked=True), others)
+    assert Reveals.UPDATE in wiretap
+    torch.testing.assert_close(masked[0], plain[0], rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ("", ""),
+        ("--topology.n 3 --course.server-trains", ""),
+        ("--topology.n 3 --course.coordinator peers", ""),
+        ("--topology.n 3", "can finish with 2 clients"),
+        ("--topology.n 3 --course.name fedper", "can finish with 2 clients"),
+        ("--course.name hierarchical --topology.n 7", "can finish with 2 clients"),
+        ("--topology.open", "topology.least"),
+        ("--course.name dpsgd", "has 2 neighbours"),
+        ("--course.robust.rule median", "course.robust"),
+        ("--compress.up.select top-k", "compress.up"),
+    ],
+)
+def test_the_settings_decide_whether_there_are_masks(options: str, reason: str) -> None:
+    _, config, data = hosted(options)
+    assert config.shape.masks_updates == (not reason) == (not data.why_unmasked) and reason in data.why_unmasked
+    prepare(config)
+
+
+def test_only_the_option_and_the_file_choose_a_plain_course() -> None:
+    assert not hosted("--unmasked")[1].shape.masks_updates
+    assert not hosted("--course.privacy plain")[1].shape.masks_updates
+    assert hosted("--unmasked --course.privacy additive")[1].course.privacy == "additive"
+    Path("policy.toml").write_text("unmasked = true\n")
+    options, config, _ = hosted("--policy policy.toml")
+    assert options.unmasked and config.shape.masks_updates
+    assert _hashes_of(Path("course.toml"), ()) == (course_hash(config), course_hash(hosted("--unmasked")[1]))
+
+
+def test_a_simulation_stays_plain_without_a_note() -> None:
+    setup = prepare(load_config("course.toml"))
+    assert not setup.config.shape.masks_updates and not any("plain" in line for line in start_lines(setup))
+
+
+@pytest.mark.parametrize(("then", "now"), [("--unmasked", ""), ("", "--unmasked")])
+def test_an_unfinished_run_keeps_its_privacy(then: str, now: str) -> None:
+    options, begun, _ = hosted(then)
+    begin(options, RunMark("run", course_hash(begun), "me", 0), to_mapping(begun)).folder.close()
+    _, config, data = hosted(now)
+    assert config != begun == with_stored_defaults(options, "me", config, Display(as_json=False, total=0), (), data)
+
+
+def test_a_plain_search_under_way_does_not_silently_begin_anew() -> None:
+    search = "--listen 127.0.0.1:1 --over train.lr=0.1,0.2 --scheduler grid"
+    options, config, _ = hosted(f"{search} --unmasked")
+    with open_search(options, config) as hub:
+        _, trial = hub.trial(options)
+    mark = RunMark("run", course_hash(trial), "me", 0, search="code", trial=1)
+    with begin(options, mark, to_mapping(trial)).folder as folder:
+        folder.end()
+    with pytest.raises(ConfigError, match="--unmasked"), open_search(*hosted(search)[:2]):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("", ""),
+        ("--open", " --may-be-left-out"),
+        ("--nodes 3", " --unmasked"),
+        ("--algorithm fedbuff", " --unmasked"),
+    ],
+)
+def test_init_has_enough_sites_or_says_why_there_are_no_masks(options: str, words: str, capsys) -> None:
+    initialised(*options.split())
+    said = capsys.readouterr().out
+    assert f"p2pfl join INVITATION{words}  " in said
+    assert hosted()[1].shape.masks_updates == ("no masked sums (" not in said) == (words != " --unmasked")
+
+
+@pytest.mark.parametrize(
+    ("sites", "named", "privacy"), [(3, {}, "secagg+consistency"), (2, {}, "plain"), (3, {"privacy": "plain"}, "plain")]
+)
+def test_the_training_of_a_study_takes_the_same_masks(sites: int, named: dict[str, str], privacy: str) -> None:
+    tables = {"course": {"name": "fedavg", **named}, "topology": {"n": sites}}
+    assert from_mapping(TrainingJobs.complete(None, tables)).course.privacy == privacy

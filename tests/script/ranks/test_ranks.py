@@ -1,0 +1,96 @@
+"""A site with several ranks is one member."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from p2pfl import ConfigError, Group
+from tests.end_to_end.process import free_port
+from tests.modules.jobs import run_job
+
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
+GROUP = ("p2pfl.script.group", "p2pfl.group.member.own_node", "p2pfl.group.status.pages")
+
+
+@pytest.mark.costly
+@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
+def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(tmp_path):
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    codes, outputs = run_job("tests.script.ranks.ranked_job", 5, tmp_path, *hosts)
+    assert codes == [0, 0, 0, -signal.SIGKILL, 0], "\n".join(outputs)
+    assert not any("would count" in output for output in outputs)  # it is raised or accepted
+    assert [output.count("is 1 round older") for output in outputs] == [1, 0, 0, 0, 0]
+    assert not any("different values" in output for output in outputs)
+
+
+@pytest.mark.costly
+@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
+def test_shards_copies_and_the_link_of_four_ranks_are_checked(tmp_path):
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    codes, outputs = run_job("tests.script.ranks.checked_job", 4, tmp_path, *hosts)
+    assert codes == [0] * 4, "\n".join(outputs)
+
+
+EARLY = """
+import sys
+import p2pfl
+
+with p2pfl.Group(peers=sys.argv[1], listen=sys.argv[1], folder="state", masked=False) as group:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    assert group.sum(5 + dist.get_rank()) == 5
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.costly
+def test_ranks_of_torchrun_meet_before_torch_is_loaded(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    (tmp_path / "early.py").write_text(EARLY)
+    codes, outputs = run_job("early", 2, tmp_path, f"127.0.0.1:{free_port()}", seconds=100)
+    assert codes == [0, 0], "\n".join(outputs)
+
+
+HISTORY = """
+import sys
+import torch
+import torch.distributed as dist
+import p2pfl
+
+def losses(group):
+    return [(each["round"], each["value"]) for each in group.history if each["name"] == "loss"]
+
+dist.init_process_group("gloo")
+for start, count in ((0, 2), (2, 3)):
+    with p2pfl.Group(peers=sys.argv[1], listen=sys.argv[1], folder="state", masked=False) as group:
+        assert len(losses(group)) == start
+        for round in group.rounds({"w": torch.zeros(2)}, count):
+            round.average()
+            group.average({"loss": torch.tensor(0.5 * round.number + dist.get_rank())})
+            assert losses(group) == [(n + 1, 0.5 * n) for n in range(round.number + 1)]
+    histories = [None, None]
+    dist.all_gather_object(histories, group.history)
+    assert histories[0] == histories[1] and len(group.history) == 2 * count
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.preloaded("torch.distributed")
+def test_all_ranks_have_the_same_history_also_after_a_restart(tmp_path):
+    (tmp_path / "history.py").write_text(HISTORY)
+    codes, outputs = run_job("history", 2, tmp_path, f"127.0.0.1:{free_port()}", seconds=100)
+    assert codes == [0, 0], "\n".join(outputs)
+
+
+def test_a_rank_that_cannot_find_the_first_one_is_told_how(tmp_path, monkeypatch):
+    address = f"127.0.0.1:{free_port()}"
+    options = {"peers": address, "listen": address, "folder": tmp_path, "masked": False}
+    with Group(**options):
+        monkeypatch.setenv("LOCAL_RANK", "1")
+        with pytest.raises(ConfigError, match=r"folder: .* after init_process_group"), Group(**options):
+            pass

@@ -1,0 +1,149 @@
+"""Pooled calls that differ among the sites, and the ends of loops."""
+
+import pytest
+
+from p2pfl.errors import InvalidTree, P2pflError
+from tests.script.star_and_ring.gate.kit import Script
+
+LOSS, ACCURACY = 2.0, 0.9
+
+
+class _Pooling(Script):
+    """Pools after each mean. A culprit goes wrong just before that."""
+
+    rounds = 2
+
+    async def run(self, group):
+        self.pooled = []
+        async for round in group.rounds(self.model, self.rounds):
+            self.train(round.number)
+            await round.average()
+            await self.goes_wrong()
+            self.pooled.append(await self.pool(group, LOSS, ACCURACY))
+
+    @classmethod
+    def check(cls, scripts):
+        super().check(scripts)
+        assert all(script.pooled == [pytest.approx((LOSS, ACCURACY))] * cls.rounds for script in scripts)
+
+
+class SwappedCalls(_Pooling):
+    error, phrase = InvalidTree, "another order"
+
+    async def pool(self, group, loss, accuracy):
+        if self.is_culprit:
+            accuracy = await group.average(accuracy)
+            loss = await group.average(loss)
+        else:
+            loss = await group.average(loss)
+            accuracy = await group.average(accuracy)
+
+
+class SwappedAtTheFirstSite(SwappedCalls):
+    culprits = (0,)
+
+
+class SwappedThroughAHelper(SwappedCalls):
+    async def pool(self, group, loss, accuracy):
+        async def pooled(value):
+            return await group.average(value)
+
+        if self.is_culprit:
+            return await pooled(accuracy), await pooled(loss)
+        return await pooled(loss), await pooled(accuracy)
+
+
+class SwappedBeforeTheLoop(SwappedCalls):
+    async def run(self, group):
+        await self.goes_wrong()
+        await self.pool(group, LOSS, ACCURACY)
+
+
+class ExtraCallFirst(SwappedCalls):
+    async def pool(self, group, loss, accuracy):
+        if self.is_culprit:
+            await group.average(accuracy)
+        await group.average(loss)
+
+
+class ExtraNamedCall(_Pooling):
+    error, phrase = InvalidTree, "accuracy"
+
+    async def pool(self, group, loss, accuracy):
+        if self.is_culprit:
+            await group.average(accuracy, name="accuracy")
+        await group.average(loss)
+
+
+class ExtraCallLast(_Pooling):
+    """The others are in their next round by then, and the kind of the error depends on the topology."""
+
+    error, phrase = P2pflError, "same calls"
+
+    async def pool(self, group, loss, accuracy):
+        if self.is_culprit:
+            await group.average(accuracy)
+
+
+class OtherScriptsWithTheSameCalls(_Pooling):
+    async def pool(self, group, loss, accuracy):
+        if self.index % 2:
+            error, score = loss, accuracy
+            return await group.average(error), await group.average(score)
+        return await group.average(loss), await group.average(accuracy)
+
+
+class CallsThroughAHelperAndInALoop(_Pooling):
+    async def pool(self, group, loss, accuracy):
+        async def pooled(value):
+            return await group.average(value)
+
+        if self.index % 2:
+            return await pooled(loss), await pooled(accuracy)
+        return tuple([await group.average(each) for each in (loss, accuracy)])
+
+
+class EachArmAddsToItsOwnTotal(_Pooling):
+    async def pool(self, group, loss, accuracy):
+        own = (accuracy if self.index % 2 else loss) / 2
+        if self.index % 2:
+            treated = await group.sum(0.0)
+            control = await group.sum(own)
+        else:
+            treated = await group.sum(own)
+            control = await group.sum(0.0)
+        return treated, control
+
+
+class AStandInForAMissingValue(_Pooling):
+    async def pool(self, group, loss, accuracy):
+        own, nothing = loss / 4, 0.0
+        total = await group.sum(own)
+        own = accuracy / 2
+        if self.index % 2:
+            return total, await group.sum(nothing)
+        return total, await group.sum(own)
+
+
+class AllBreakInOneRound(Script):
+    async def run(self, group):
+        async for round in group.rounds(self.model, 5):
+            self.train(round.number)
+            await round.average()
+            if await group.average(round.number) == 1:
+                break
+        self.last = round.number
+
+    @classmethod
+    def check(cls, scripts):
+        assert {script.last for script in scripts} == {1}
+
+
+class OneSiteCallsFinish(Script):
+    async def run(self, group):
+        async for round in group.rounds(self.model, 5):
+            self.train(round.number)
+            await round.average()
+            await group.average(LOSS)
+            if (self.index, round.number) == (1, 1):
+                await group.finish()

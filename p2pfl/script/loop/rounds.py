@@ -5,8 +5,8 @@ and gives it a round. Its `round.average` calls `GroupRounds.average`, which add
 A script may cancel `round.average`, or catch its error, and go on. So the phase is set before each of its waits, and
 tells `advance` where to go on from.
 
-phases.py has the phases of the loop, and backend.py what it needs from a topology. Among peers, that is `LoopCalls`.
-skips.py decides when a site adds nothing, and how long it pauses if the mean then has to wait for it.
+phases.py has the phases of the loop, and backend/interface.py what it needs from a topology. Among peers, that is
+`LoopCalls`. skips.py decides when a site adds nothing, and how long it pauses if the mean then has to wait for it.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def start(rounds, ledgers="ledgers", members=range(4)):
         home = Path("state", str(member))
         home.mkdir(parents=True, exist_ok=True)
         hosts.identities[member] = p2pfl.Identity.load_or_create(home / "identity.key")
-        policy = p2pfl.Policy(require="all-sites" if member == DEMANDER else None)
+        policy = p2pfl.Policy(require="all-sites" if member == DEMANDER else None, accept=("no_epsilon",))
         hosts.start(member, partial(train, rounds, ledgers), policy=policy)
     return hosts
 

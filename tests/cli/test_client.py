@@ -111,11 +111,11 @@ def fit(params, round):
         print(round, file=file)
     if round == 1:
         die_once("training")
-    return params + round, 5, 0.5
+    return params + round, 10, 0.5
 
 def score(weights):
     die_once("evaluating")
-    return 0.5, 0.5, 5
+    return 0.5, 0.5, 10
 
 report = RunFolder.report
 

@@ -21,6 +21,7 @@ from tests.node.kit import Log
 pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
 VICTIM = 3
 OTHERS = (0, 1, 2)
+EXACT = "--single-rows"  # a site holds out too few rows to pool a verdict in groups
 
 
 async def until(condition):
@@ -128,9 +129,9 @@ async def test_the_ways_on_without_a_host(tmp_path, second_round, coordinator, w
 async def test_the_joint_preparation_and_the_first_round_wait_for_a_late_host(tmp_path):
     async with Hosts(tmp_path, min_clients=3).running() as hosts:
         for seat in OTHERS:
-            await hosts.start(seat)
+            await hosts.start(seat, EXACT)
         await until(lambda: any("1 more site" in what for what, _ in hosts.nodes[0].waits()))
-        await hosts.start(VICTIM)
+        await hosts.start(VICTIM, EXACT)
         assert await hosts.ended() == ([4, 4, 4], 80)
 
 
@@ -147,7 +148,7 @@ async def test_peers_pool_no_verdict_without_a_host_that_has_not_consented(tmp_p
     monkeypatch.setattr(MetricsPool, "_pooled", leaving)
     async with Hosts(tmp_path, coordinator="elect", rounds=1).running() as hosts:
         for seat in range(4):
-            await hosts.start(seat)
+            await hosts.start(seat, EXACT)
         for seat in OTHERS:
             await hosts.tasks[seat]
     assert [each.quality for each in refusals] == [None] * 3

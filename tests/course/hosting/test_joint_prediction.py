@@ -69,11 +69,12 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
     course, address = tmp_path / "course.toml", f"127.0.0.1:{free_port()}"
     course.write_text(COURSE.replace("ALGORITHM", algorithm).replace("SOURCE", str(tmp_path / "t{seat}.csv")))
     async with AsyncExitStack() as held:
-        first = ("--course", str(course), "--listen", address)
+        allowed = ("--min-rows", "3", "--single-rows") if "min_rows" in algorithm else ()
+        first = ("--course", str(course), "--listen", address, *allowed)
         parties = [await held.enter_async_context(node(tmp_path / "0", *first))]
         for seat in ("1", "2"):
             joining = ("--peers", address, "--seat", seat, "--data.source", str(tmp_path / f"t{seat}.csv"))
-            parties.append(await held.enter_async_context(node(tmp_path / seat, *joining)))
+            parties.append(await held.enter_async_context(node(tmp_path / seat, *joining, *allowed)))
         assert [await party.end() for party in parties] == [0, 0, 0], parties[0].stderr
     with (tmp_path / "t0.csv").open() as lines:
         (tmp_path / "new0.csv").write_text(f"{lines.read()}stranger,0.5,no\n")

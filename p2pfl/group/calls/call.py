@@ -291,7 +291,9 @@ class CallVector:
     def _admit_share(self, own: Measurement, cover: float | None, ranges: Doubles) -> None:
         """Raise PolicyError if the others weigh too little beside this member."""
         self.minimums.admit_share(self.call.addend.weight, cover)
-        self.minimums.check_share(_least_share(own, float(ranges[0])))
+        total = float(ranges[0])
+        if total >= own.extents[0]:  # a smaller one is forged, and `encoding` answers it with noise
+            self.minimums.check_share(_least_share(own, total))
 
     def _pass(self, size: int, ranges: Doubles, secret: bytes, blurred: TreeAddend | None) -> EncodingPass:
         encoding = self.sum.encoding

@@ -69,7 +69,7 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
     course, address = tmp_path / "course.toml", f"127.0.0.1:{free_port()}"
     course.write_text(COURSE.replace("ALGORITHM", algorithm).replace("SOURCE", str(tmp_path / "t{seat}.csv")))
     async with AsyncExitStack() as held:
-        allowed = ("--min-rows", "3", "--single-rows") if "min_rows" in algorithm else ()
+        allowed = ("--min-rows", "1", "--single-rows") if "min_rows" in algorithm else ()
         first = ("--course", str(course), "--listen", address, *allowed)
         parties = [await held.enter_async_context(node(tmp_path / "0", *first))]
         for seat in ("1", "2"):

@@ -14,7 +14,6 @@ import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.formats.draft import Draft
-from p2pfl.journal.state import parse
 
 __all__ = ["STEPS"]
 
@@ -91,6 +90,8 @@ def _record_means(home: Draft) -> None:
 
 def _holders(home: Draft, facts: _Facts) -> dict[int, str]:
     """The ids by their seats. Only the hub has stored more than its own."""
+    from p2pfl.journal.state import parse  # noqa: PLC0415 - loads numpy, which most readers do not need
+
     holders = {0: facts.hub}
     with suppress(JournalError):
         stored, _ = parse(_content(home, "kept-seats.safetensors"))

@@ -7,13 +7,15 @@ converters are called by the `resume` of their role, and leave the file as it is
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.formats.draft import Draft
-from p2pfl.journal.state import State, parse
+
+if TYPE_CHECKING:
+    from p2pfl.journal.state import State
 
 __all__ = [
     "STEPS", "contributor_record", "first_sum_bases", "left_out_record", "mixture_weights", "was_given_unnamed",
@@ -29,6 +31,8 @@ def _rename_row_count(draft: Draft) -> None:
     try:
         if (draft.path / _ROW_COUNT).exists() or (draft.path / _ROWS).stat().st_size > _MOST_COUNT_BYTES:
             return
+        from p2pfl.journal.state import parse  # noqa: PLC0415 - loads numpy, which most readers do not need
+
         state, _ = parse(draft.read(_ROWS))
     except (OSError, JournalError):  # there is none, or its reader reports the damage
         return

@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from p2pfl.formats.draft import Draft
 
@@ -75,6 +74,8 @@ def with_shown_directions(state: Mapping[str, Any]) -> Mapping[str, Any]:
     """
     if "shown" in state:
         return state
+    import numpy as np  # noqa: PLC0415 - most readers of a folder do not need it
+
     shown = np.zeros((len(state["ahead"]), 0))
     for name in ("before.ahead", "ahead"):
         coefficients = np.asarray(state[name])
@@ -89,6 +90,8 @@ def with_shown_directions(state: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def with_gains(kept: Mapping[str, Any], shape: tuple[int, ...]) -> Mapping[str, Any]:
     """The state of the active party of vertical trees. Up to 0.2.0, it lacked the gains of its splits."""
+    import numpy as np  # noqa: PLC0415 - most readers of a folder do not need it
+
     return kept if "gains" in kept else {**kept, "gains": np.zeros(shape)}
 
 

@@ -151,7 +151,7 @@ def test_the_local_state_is_saved_before_the_evaluation(train: Any, tmp_path: Pa
 
     def count_saves(*_: Any) -> None:
         if not torch.is_grad_enabled():
-            saves.append(len([*(tmp_path / "state").glob("local-state-*")]))
+            saves.append(len([*(tmp_path / "state").glob("local-state-*-[0-9]*")]))
 
     net.register_forward_hook(count_saves)
     group = test_rounds.alone(tmp_path)()

@@ -46,7 +46,7 @@ async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: 
         tasks.create_task(run_rank("1"))
         for way, model in models.items():
             hosts = hosts_of(ports, way)
-            async with Group(peers=hosts, listen=hosts[1], masked=False) as group:
+            async with Group(peers=hosts, listen=hosts[1], masked=False, accept="large_update") as group:
                 async for each in group.rounds(model, ROUNDS):
                     for weight in adapters(model).values():
                         weight.data += 8

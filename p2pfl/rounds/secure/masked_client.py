@@ -293,7 +293,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                 vector.lasting = self._lasting
             if is_cut:
                 self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
-            if self._learner.private is None:  # DP-SGD keeps its loss to itself
+            # DP-SGD keeps its loss to itself. All sites run the course's function, so all lack a loss if one does.
+            has_no_site_a_loss = update.loss is None and self._learner.train.function
+            if self._learner.private is None and not has_no_site_a_loss:
                 self._cuts.loss(server.node, session.round, encoding.most_loss, update.loss)
 
     async def _reread(self, base: Tensor, name: str) -> Tensor:

@@ -59,7 +59,9 @@ def course(name, data=DATA, **tables):
 
 
 def site(**options):
-    return SiteData(NodeOptions(**options), LocalData(), Display(as_json=False, total=0), own_course=False)
+    return SiteData(
+        NodeOptions(unmasked=True, **options), LocalData(), Display(as_json=False, total=0), own_course=False
+    )
 
 
 def test_a_network_reads_what_an_edited_file_has():

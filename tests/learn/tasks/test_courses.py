@@ -126,7 +126,7 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_dat
     config = course(name, train={"batch_size": 5}, course={"evaluate": "clients"}, partition={"scheme": "own"})
     code = tuple(each.value for each in references(to_mapping(config)))
     hub = config if hub_has_data else replace(config, data=replace(config.data, source="nothing.npz"))
-    models = await played(Sites(tmp_path, hub), dict.fromkeys((1, 2), config.data.source), code=code)
+    models = await played(Sites(tmp_path, hub, min_rows=1), dict.fromkeys((1, 2), config.data.source), code=code)
     assert torch.equal(models[0], (await p2pfl.simulate(config)).params)
 
 

@@ -16,7 +16,7 @@ from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.terminal.console import writing
 from p2pfl.terminal.options import Positional, Unrecognized
-from p2pfl.terminal.parser import parse
+from p2pfl.terminal.parser import last_value, parse
 from p2pfl.terminal.shared_options import CodeOptions
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class PredictOptions(ModelOptions):
 
     If the parties of a vertical course have their folders on different hosts, each runs this command with its own
     folder and its own table. Seat 0 gets the predictions, and needs --to. They find each other as in the training,
-    with the same options for links, such as --listen, --peers, --identity and --network-key.
+    with the same options for links and the policy, such as --listen, --peers, --network-key and --min-rows.
     """
 
     data: Positional[str]
@@ -113,11 +113,14 @@ def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
 def _of_parties(options: PredictOptions) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties of a vertical run. Returns the exit code; see `predict_jointly`."""
     from p2pfl.course.hosting.joint_prediction import predict_jointly  # noqa: PLC0415 - loads all that a host needs
-    from p2pfl.course.hosting.node_process.process_options import ProcessOptions  # noqa: PLC0415 - the same
+    from p2pfl.course.hosting.node_process.process_options import SiteOptions  # noqa: PLC0415 - the same
+    from p2pfl.privacy.policy_reader import read_policy  # noqa: PLC0415 - the same
 
     mark = read_mark(options.run)
     leads = mark is not None and mark.seat == 0
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")
     require(not leads or options.to is not None, "--to is missing; name the file for the predictions of all rows")
-    process = parse(ProcessOptions, options.links, "p2pfl predict RUN DATA")
-    return predict_jointly(process, options.run, options.data, options.code)
+    usual = SiteOptions(**read_policy(last_value("--policy", options.links)))
+    site = parse(SiteOptions, options.links, "p2pfl predict RUN DATA", usual)
+    require(not site.dry_run and not site.search, "--dry-run and --search are for a training; leave them out")
+    return predict_jointly(site, options.run, options.data, options.code)

@@ -26,7 +26,8 @@ async def test_a_course_with_a_killed_site_ends_with_the_hash_of_its_simulation(
     async with asyncio.timeout(200), AsyncExitStack() as stack:
 
         async def start(seat, *options):
-            return await stack.enter_async_context(node(tmp_path / f"seat{seat}", "--single-rows", *options))
+            allowed = ("--single-rows", "--min-rows", "1")  # edges show single rows, and a site holds out few
+            return await stack.enter_async_context(node(tmp_path / f"seat{seat}", *allowed, *options))
 
         async def join(seat):
             return await start(seat, "--peers", address, "--seat", str(seat), "--data.source", source)

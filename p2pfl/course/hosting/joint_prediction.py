@@ -29,7 +29,6 @@ from p2pfl.host.own_port import listen_as_listed
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.access.guard import AccessGuard
-from p2pfl.privacy.policy_reader import read_policy
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.tables.vertical.column_noise import noisy_columns
 from p2pfl.tables.vertical.comparison import Integers
@@ -47,7 +46,7 @@ __all__ = ["predict_jointly"]
 
 
 def predict_jointly(
-    options: ProcessOptions, folder: Path, data: str, code: Collection[str]
+    options: SiteOptions, folder: Path, data: str, code: Collection[str]
 ) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties, which do the same. `data`: this party's table of new rows.
 
@@ -58,12 +57,11 @@ def predict_jointly(
     if mark is None:
         raise ConfigError(f"{folder} has no readable run.json, which says who this party is; copy the folder again")
     model = open_parts(folder, code)
-    policy = SiteOptions(**read_policy())
-    refuse(breaches(policy, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
-    options = _as_in_training(options, mark)
-    party = _Party(options, mark, model, Path(data).expanduser())
+    refuse(breaches(options, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
+    process = _as_in_training(options, mark)
+    party = _Party(process, mark, model, Path(data).expanduser())
     with party.sent.written_to(folder, is_shared=True):
-        return run_program(options, lambda _: party), party.found
+        return run_program(process, lambda _: party), party.found
 
 
 def _as_in_training(options: ProcessOptions, mark: RunMark) -> ProcessOptions:

@@ -83,7 +83,7 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
         more = ("--to", str(tmp_path / "hosts.csv"), "--listen", address) if seat == 0 else ()
         identity = places(tmp_path / str(seat))[:2]
         run, data = tmp_path / str(seat) / "runs" / "run", tmp_path / (f"t{seat}.csv" if seat else "new0.csv")
-        command = ("predict", str(run), str(data), *more, *identity, "--json")
+        command = ("predict", str(run), str(data), *more, *identity, *allowed, "--json")
         started.append(Running(await Forked.born(*command)))
     assert [await party.end() for party in started] == [0, 0, 0], [party.stderr for party in started]
     sent = [item.what for item in read_sent(tmp_path / "1" / "runs" / "run")]

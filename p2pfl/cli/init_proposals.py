@@ -21,7 +21,7 @@ from p2pfl.data.table_readers.decision import Decision
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.secure_settings import CONSISTENT
+from p2pfl.rounds.privacy_names import CONSISTENT
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = [

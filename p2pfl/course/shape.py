@@ -20,7 +20,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
-from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
+from p2pfl.rounds.privacy_names import CONSISTENT, HOOD, PRIVACY, SECAGG
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["OWN_MODEL", "SCRIPT_MODEL", "CourseShape", "Flow", "Membership"]

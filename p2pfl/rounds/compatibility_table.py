@@ -12,8 +12,8 @@ from p2pfl.aggregators.rules import rules_where
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.privacy.spec import COORDINATED
+from p2pfl.rounds.privacy_names import CONSISTENT, HOOD, PRIVACY, SECAGG, THRESHOLD
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only, other_than
-from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG, THRESHOLD
 from p2pfl.sums.encoding import MIN_BITS
 
 __all__ = ["CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "WITHOUT_GOAL"]

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY
+from p2pfl.rounds.privacy_names import HOOD, MASKED, PRIVACY
 
 __all__ = ["ignored_settings"]
 

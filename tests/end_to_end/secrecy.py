@@ -23,7 +23,8 @@ from p2pfl.link.trust import Open
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.privacy_names import CONSISTENT
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server import clients
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings

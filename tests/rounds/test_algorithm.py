@@ -52,7 +52,7 @@ from p2pfl.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
 from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.gossip.settings import DpsgdSettings
-from p2pfl.rounds.secure_settings import CONSISTENT
+from p2pfl.rounds.privacy_names import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import check_course

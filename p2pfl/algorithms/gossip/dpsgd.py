@@ -38,9 +38,9 @@ from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.privacy_names import HOOD
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
-from p2pfl.rounds.secure_settings import HOOD
 
 __all__ = ["DPSGD"]
 

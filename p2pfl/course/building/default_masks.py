@@ -9,7 +9,7 @@ from p2pfl.course.building.seats import build_topology
 from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.course.config import Config, check_config
 from p2pfl.errors import ConfigError, require
-from p2pfl.rounds.secure_settings import CONSISTENT, HOOD
+from p2pfl.rounds.privacy_names import CONSISTENT, HOOD
 
 __all__ = ["with_masks", "with_privacy"]
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.course.config import Config, idle_notes
-from p2pfl.rounds.secure_settings import MASKED, plain_notes, server_notes
+from p2pfl.rounds.privacy_names import MASKED
+from p2pfl.rounds.secure_settings import plain_notes, server_notes
 from p2pfl.topology.file import loads
 
 if TYPE_CHECKING:

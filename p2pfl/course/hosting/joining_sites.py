@@ -40,7 +40,7 @@ from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.rounds.secure_settings import PRIVACY
+from p2pfl.rounds.privacy_names import PRIVACY
 
 __all__ = ["joining_site"]
 

@@ -16,7 +16,7 @@ from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.privacy.words import SWITCHES, Word
-from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, SECAGG
+from p2pfl.rounds.privacy_names import CONSISTENT, HOOD, SECAGG
 from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, complete_threshold, plan
 from p2pfl.text import name_key

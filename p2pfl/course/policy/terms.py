@@ -14,7 +14,8 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, SeatTables
 from p2pfl.privacy.spec import LARGE_DELTA, WEAK_EPSILON
 from p2pfl.privacy.spent import Spent
-from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
+from p2pfl.rounds.privacy_names import HOOD, MASKED, PRIVACY, SECAGG
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["WEAK_EPSILON", "Terms"]

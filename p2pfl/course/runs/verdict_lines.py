@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.course.run_files import COMMON_MODEL
+from p2pfl.course.shape import CourseShape
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT
 
 if TYPE_CHECKING:
@@ -73,9 +74,7 @@ def training_rows_note(course: Mapping[str, Any], metrics: Iterable[str]) -> str
 
     `course`: as nested tables.
     """
-    from p2pfl.course.shape import CourseShape  # noqa: PLC0415 - loads numpy, which a report does not need
-
-    name = next((name for name in metrics if name.startswith(CLIENT)), "")
-    if not name or not course or CourseShape(course).has_client_tests:
+    name, shape = next((name for name in metrics if name.startswith(CLIENT)), ""), CourseShape(course)
+    if not name or not course or shape.has_client_tests:
         return ""
     return f"{name} is measured on training rows, which favours models that memorise them; run the course again"

@@ -20,7 +20,7 @@ from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner, Variety
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
+from p2pfl.rounds.privacy_names import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.best_personal import BestAnnouncer, PersonalBest, clients_keep_best, may_keep_best
 from p2pfl.rounds.server.client import Trainer, duties_of

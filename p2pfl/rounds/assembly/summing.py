@@ -8,12 +8,12 @@ from typing import Any
 
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.election.seat_parts import SeatParts
+from p2pfl.rounds.privacy_names import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation, SecureAggregation
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import ShareAggregation
-from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
 from p2pfl.rounds.server.client import duties_of
 from p2pfl.rounds.server.strategy import Strategy
 

@@ -67,7 +67,7 @@ from p2pfl.rounds.election.term_leader import PeersGivenUp, RoundWaits, TermLead
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.messages import Finish, Train, Update
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
+from p2pfl.rounds.privacy_names import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected

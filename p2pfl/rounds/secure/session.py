@@ -27,7 +27,8 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.secure_settings import ADDITIVE, NARROWING, THRESHOLD, SecAggSpec
+from p2pfl.rounds.privacy_names import ADDITIVE, THRESHOLD
+from p2pfl.rounds.secure_settings import NARROWING, SecAggSpec
 from p2pfl.rounds.server.client_roster import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules

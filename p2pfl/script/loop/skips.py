@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.errors import InvalidTree, PolicyError, RoundsAbandoned
 from p2pfl.group.calls.departures import GRACE_SECONDS
-from p2pfl.group.calls.history import abandoned
+from p2pfl.group.calls.history import abandoned, abandoned_as_quiet
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Note, Trouble
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
@@ -150,11 +150,7 @@ class RoundSkips:
         exchange = exchange_of(self._backend.node)
         if exchange is None or exchange.rule.has_consented:
             return abandoned(round, self._count, "weights")
-        return RoundsAbandoned(
-            f"training ends unfinished after {round} of {self._count} rounds, because this site keeps passing "
-            "weight=0, and a sum without it would show its data; to resume, give it data or may_be_left_out, and "
-            "start all again"
-        )
+        return abandoned_as_quiet(round, self._count)
 
 
 def _readable(read: Callable[[], FlatTree[Any]]) -> FlatTree[Any] | None:

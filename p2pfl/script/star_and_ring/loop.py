@@ -24,7 +24,7 @@ from p2pfl.bounds import ENDLESS
 from p2pfl.course.hosting.joining.driver import OwnCode
 from p2pfl.course.own_code import refuse_own_code
 from p2pfl.errors import TooFewMembers, require
-from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned
+from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned, abandoned_as_quiet
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.status.counts import MeansCounted
@@ -252,8 +252,12 @@ class CourseLoop:
         return number
 
     def _raise_if_short(self) -> None:
-        if self._program.shortage is not None and not self.noise.is_spent:
-            raise abandoned(self.common.rounds, self._settings.count, self._program.shortage)
+        shortage = self._program.shortage
+        if shortage is None or self.noise.is_spent:
+            return
+        if shortage == "weights" and self._program.is_awaited_as_quiet:  # the others have given up first
+            raise abandoned_as_quiet(self.common.rounds, self._settings.count)
+        raise abandoned(self.common.rounds, self._settings.count, shortage)
 
     def _forget_unended(self) -> None:
         """The local state has just been told that the round has ended, unless the script has left before its mean."""

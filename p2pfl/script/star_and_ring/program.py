@@ -112,6 +112,8 @@ class CourseProgram:
         self._absences = AbsenceWatch(seat.node)
         self._has_told_of_own_models = False
         self._has_told_of_consent = False
+        self.is_awaited_as_quiet = False
+        """Whether this site's latest weight in a loop was 0, and it has not consented to being left out."""
         self._has_told_of_share = False
         self._node.add(self, StageRouter(self._member))
         if not seat.course.has_server:
@@ -145,7 +147,9 @@ class CourseProgram:
         floors = self.seat.floors
         if self.report.place.stage is not ScriptStage.LOOP or self.noise.is_spent:
             floors.admit_weight(weight)
-        elif not (weight or floors.absences is None or floors.absences.has_consented or self._has_told_of_consent):
+            return
+        self.is_awaited_as_quiet = not (weight or floors.absences is None or floors.absences.has_consented)
+        if self.is_awaited_as_quiet and not self._has_told_of_consent:
             self._has_told_of_consent = True
             self._node.emit(QuietSiteAwaited(self.seat.shown_folder))
 

@@ -14,7 +14,8 @@ from p2pfl.course.policy.strangers import strangers
 from p2pfl.course.policy.terms import Terms
 from p2pfl.course.policy.terms_page import terms_page
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.secure_settings import PRIVACY, server_notes
+from p2pfl.rounds.privacy_names import PRIVACY
+from p2pfl.rounds.secure_settings import server_notes
 from p2pfl.wire.reveals import Reveals
 
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 3.0}}

@@ -67,10 +67,10 @@ from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.neighbour_sums import NeighbourSite
+from p2pfl.rounds.privacy_names import HOOD, PRIVACY
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
-from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.numpy_client import ArrayTrainer

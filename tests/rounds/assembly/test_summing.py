@@ -11,8 +11,9 @@ from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.assembly.summing import SECURE_SUMS
+from p2pfl.rounds.privacy_names import CONSISTENT, PRIVACY
 from p2pfl.rounds.secure.masked_server import MaskedAggregation, ModelShifted
-from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings

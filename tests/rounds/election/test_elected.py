@@ -11,8 +11,8 @@ from p2pfl.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.election.training_peer import TrainingPeer
+from p2pfl.rounds.privacy_names import PRIVACY
 from p2pfl.rounds.secure.masked_server import ModelShifted, SecureAggregation
-from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.deadline import DeadlineDoubled
 from p2pfl.rounds.server.strategy import Trained, Training

@@ -78,5 +78,10 @@ class Finishing:
         return len({self.finals[seat].numpy().tobytes() for seat in seats or self.finals})
 
     def mean(self, seats=None):
-        """The mean of the models after the last round."""
-        return torch.stack([self.world.seats[seat].roles[0].params for seat in seats or self.finals]).mean(0)
+        """The mean of the models after the last round, with the weights of the course."""
+        seats = seats or self.finals
+        models = torch.stack([self.world.seats[seat].roles[0].params for seat in seats])
+        if self.setup.config.shape.settings.weights != "examples":
+            return models.mean(0)
+        rows = torch.tensor([float(len(self.setup.shards[seat])) for seat in seats])
+        return rows @ models / rows.sum()

@@ -8,11 +8,11 @@ import pytest
 from p2pfl.errors import ComputeError
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.waits.pace import PeerPaceChanged
+from p2pfl.rounds.privacy_names import PRIVACY
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.scores_server import MetricsMissing
-from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.exclusion import ClientExcluded
 from p2pfl.rounds.server.founders import Founders
 from p2pfl.sim.register import id_of, name_of

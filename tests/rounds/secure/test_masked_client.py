@@ -21,10 +21,11 @@ from p2pfl.learn.params import model_hash
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.messages import Evaluate, Train
+from p2pfl.rounds.privacy_names import CONSISTENT
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist
 from p2pfl.rounds.secure.session import SecAggContext
-from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server import update_cache
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging

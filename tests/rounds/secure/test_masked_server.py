@@ -11,8 +11,9 @@ from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.privacy_names import CONSISTENT, PRIVACY
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sums.masked.member import AggregationLeft

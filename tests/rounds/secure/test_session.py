@@ -20,8 +20,9 @@ from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.plan import shared_plan
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.privacy_names import PRIVACY
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, distributed
-from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.signer import SimulatedSigner

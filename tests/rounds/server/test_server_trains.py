@@ -26,8 +26,8 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.learner import seed_of
+from p2pfl.rounds.privacy_names import PRIVACY
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles, fit

@@ -178,9 +178,11 @@ def test_launch_replaces_real_hosts_resumes_and_ends_with_one_ctrl_c(tmp_path):
         return subprocess.Popen(command, cwd=tmp_path, text=True, start_new_session=True, **pipes)
 
     said = launch(2).communicate(timeout=120)[0].splitlines()
-    assert sorted(said[:3]) == [f"[{index}] {index} of 3 has 2.00" for index in range(3)]
+    assert "--watch" in said[0]
+    assert sorted(said[1:4]) == [f"[{index}] {index} of 3 has 2.00" for index in range(3)]
     with launch(10) as process:
-        assert "--fresh" in process.stdout.readline()
+        notes = process.stdout.readline() + process.stdout.readline()
+        assert "--fresh" in notes and "--watch" in notes
         assert all("asleep" in process.stdout.readline() for _ in range(3))
         os.killpg(process.pid, signal.SIGINT)
         assert process.communicate(timeout=120)[0].splitlines() == ["interrupted; the same command continues the run"]

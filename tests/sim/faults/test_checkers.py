@@ -34,8 +34,9 @@ from p2pfl.rounds.gossip.push_sum_account import MassShare, PushSumAccount
 from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.privacy_names import CONSISTENT
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server import collector
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server

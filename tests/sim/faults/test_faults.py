@@ -17,7 +17,8 @@ from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.course.simulation.fault_trial import Trial, settled_memory
 from p2pfl.node.events import CourseEnded, RoundStarted
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.rounds.secure_settings import CONSISTENT, HoodSpec, SecAggSpec
+from p2pfl.rounds.privacy_names import CONSISTENT
+from p2pfl.rounds.secure_settings import HoodSpec, SecAggSpec
 from p2pfl.sim.faults.history import History
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Corrupt, Crash, Fault, Partition

@@ -16,6 +16,7 @@ from p2pfl.course.config import course_hash, from_mapping
 from p2pfl.course.hosting.options import LocalData, NodeOptions
 from p2pfl.course.hosting.site_data import SiteData
 from p2pfl.errors import CourseError
+from p2pfl.sums.protocols.exact import Total
 from p2pfl.tables.methods.preparing import PreparedMethod
 from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.models.binned_rows import binned_cells, layout_of
@@ -364,7 +365,8 @@ def test_by_default_no_row_is_alone_in_a_cell_of_every_column(settings, shown, m
     frame = pd.DataFrame(values[:, :4], columns=[*"abcd"]).assign(y=(values @ [1, 1, 1, 1, 2] > 0) * 1)
     monkeypatch.setattr(PreparedMethod, "advance", lambda *given: heard.append(given[2]) or advance(*given))
     model = result_of("boost", frame, rounds=20, **settings)
-    levels = [each.counts["histograms"].reshape(3, -1) for each in heard[2:] if "histograms" in each.counts]
+    totals = [each for each in heard if isinstance(each, Total)]
+    levels = [each.counts["histograms"].reshape(3, -1) for each in totals if "histograms" in each.counts]
     alone = [np.unique(first[rows == 1], return_counts=True)[1] for first, _, rows in levels[len(levels) // 2 :]]
     assert any((each == 4).any() for each in alone) == shown
     assert model.quality.metrics["auc"] > 0.7

@@ -137,7 +137,7 @@ def in_group(trial: Trial, **options: Any) -> Outcome:
             sat_out.append(not round.counted)
         return site.accuracy()
 
-    accuracies = run_virtual(Hosts(len(trial.rows), seed=trial.seed).run(program))
+    accuracies = run_virtual(Hosts(len(trial.rows), seed=trial.seed, may_be_left_out=True).run(program))
     assert len(set(accuracies)) == 1, accuracies
     return Outcome(accuracies[0], sum(sat_out))
 

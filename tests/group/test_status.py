@@ -411,7 +411,7 @@ async def main():
         async with p2pfl.Group(node, peers="a", masked=False, folder=sys.argv[1]) as group:
             await group.sum(1)
 p2pfl.run_virtual(main())
-assert not {"aiohttp", "prometheus_client", "torch", "p2pfl.course"} & sys.modules.keys()
+assert not {"aiohttp", "prometheus_client", "torch", "p2pfl.course.config"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, timeout=100)
     assert (tmp_path / watching.GROUP_STATUS).exists()

@@ -52,7 +52,8 @@ class Open:
     """A hub, and clients that come and go. Seats are given by the hub, as on hosts."""
 
     def __init__(self, tmp_path, config):
-        self.sites, self.events, self.tasks, self.roles, self.nodes = Sites(tmp_path, config), [], {}, {}, {}
+        self.sites = Sites(tmp_path, config, may_be_left_out=True)  # an open course with masks needs that
+        self.events, self.tasks, self.roles, self.nodes = [], {}, {}, {}
 
     async def _run(self, name, floors):
         async with self.sites.node(name) as node:

@@ -54,5 +54,4 @@ def test_a_job_hands_over_the_model_that_it_has_scored(tmp_path):
 
     assert p2pfl.load_run(late)["w"][0].item() == pytest.approx(2.5, abs=1e-4)
     assert "test" not in last_metrics(late) and last_metrics(late)["test (changed model)"] == best
-    [warning] = fetched_script(late).warnings
-    assert "changed the model after its loop" in warning
+    assert not fetched_script(late).warnings  # the name of the score says it

@@ -304,7 +304,7 @@ class ScriptAdder:
     def _is_passed_by_all(self, plan: _PlannedCall) -> bool:
         """Whether a call has only one caller, since the other scripts have cancelled it and gone on."""
         place = plan.blank.place
-        company = self._places.company(place)
+        company = set(self._places.company(place)) - set(plan.blank.idle)  # A quiet site has cancelled nothing.
         others = (each.told for seat, each in self._places.present.items() if seat in company and not each.has_left)
         return len(plan.callers) == 1 and any(told.place > place and told.exit is None for told in others)
 

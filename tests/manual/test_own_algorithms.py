@@ -103,13 +103,22 @@ def on_ring(models):
     return (models.roll(1, 0) + models + models.roll(-1, 0)) / 3
 
 
+def on_ring_by_rows(models, sizes):
+    rows = torch.tensor(sizes, dtype=torch.float32)
+    around, mixed = on_ring(rows), models.clone()
+    for side in (1, -1):
+        weights = rows.roll(side) / 3 / torch.maximum(around, around.roll(side))
+        mixed += weights[:, None] * (models.roll(side, 0) - models)
+    return mixed
+
+
 def tracking(sizes):
     """Nedić et al. 2017, adapt-then-combine, with a round's change in place of a gradient step."""
     x, tracked, before = START.expand(len(sizes), -1), torch.zeros(len(sizes), 15), 0
     for _ in range(ROUNDS):
         change = all_descended(x, sizes) - x
-        tracked, before = on_ring(tracked) + change - before, change
-        x = on_ring(x + tracked)
+        tracked, before = on_ring_by_rows(tracked, sizes) + change - before, change
+        x = on_ring_by_rows(x + tracked, sizes)
     return x
 
 

@@ -432,8 +432,8 @@ def rows_behind_each(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str
     """The rows behind each thing that leaves, with words for the thing and for a way to get more."""
     more = "bring more rows"
     if terms.family == "vertical":
-        rows = max(1, terms.settings.min_rows)  # 0 turns the check off
-        yield rows, "course.min_rows lets a column single out", "ask the hub to raise it"
+        fewest = max(1, terms.settings.min_rows)  # 0 turns the check off
+        yield fewest, "course.min_rows lets a column single out", "ask the hub to raise it"
         if terms.sends_bins and site.seat != 0:
             yield 1, "course.send is 'bins', so seat 0 gets bin numbers that each describe", "ask the hub to remove it"
         return

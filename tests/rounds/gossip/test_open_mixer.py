@@ -32,28 +32,32 @@ def course(name, n, rounds, degree=3, **more):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", ["dpsgd", "adpsgd"])
-def test_mixing_keeps_the_mean_while_links_change(name, monkeypatch):
+@pytest.mark.parametrize(("name", "weights"), [("dpsgd", "examples"), ("dpsgd", "equal"), ("adpsgd", "equal")])
+def test_mixing_keeps_the_mean_while_links_change(name, weights, monkeypatch):
+    """Nobody trains here, and a node of adpsgd tells its rows only after a training."""
+
     async def untrained(self, node, round, training):
         await asyncio.sleep(0.5)
         training.close()
 
     monkeypatch.setattr(GossipTraining, "attempt", untrained)
-    firsts, changes = [], []
+    firsts, rows, changes = [], [], []
 
     def made(seat):
         role = seat.roles[0]
         role.params = torch.randn(len(role.params), generator=torch.Generator().manual_seed(seat.tap.seat))
         firsts.append(role.params)
+        rows.append(len(role._learner.shard) if weights == "examples" else 1)
 
     def told(seconds, seat, event):
         changes.append(isinstance(event, NeighboursChanged))
 
-    tables = course(name, 14, 10, network={"latency_spread": 1.0, "jitter": 0.5})
+    tables = course(name, 14, 10, course={"weights": weights}, network={"latency_spread": 1.0, "jitter": 0.5})
     tables["topology"]["least"] = 14
     outcome = simulate(prepare(from_mapping(tables)), told=told, made=made)
     assert sum(changes) > 3 * 14 * 3  # more than making and ending the first links
-    torch.testing.assert_close(outcome.params, torch.stack(firsts).mean(0), rtol=0, atol=1e-5)
+    mean = torch.tensor(rows).div(sum(rows)) @ torch.stack(firsts)
+    torch.testing.assert_close(outcome.params, mean, rtol=0, atol=1e-5)
     assert torch.stack(list(outcome.own.values())).std(0).mean() < 0.3
 
 
@@ -86,7 +90,8 @@ def test_a_quiet_course_has_no_trouble_and_is_the_same_each_time():
 @pytest.mark.costly
 def test_the_reported_gap_is_that_of_the_graph():
     """Three nodes are a full graph. Twenty of degree 3 mix far more slowly."""
-    full, sparse = (p2pfl.simulate(course("dpsgd", n, 17)).rounds[-1].metrics["spectral_gap"] for n in (3, 20))
+    runs = (p2pfl.simulate(course("dpsgd", n, 17, course={"weights": "equal"})) for n in (3, 20))
+    full, sparse = (each.rounds[-1].metrics["spectral_gap"] for each in runs)
     assert full == pytest.approx(1)
     assert 0.05 < sparse < 0.4
 

@@ -102,7 +102,8 @@ async def test_the_rows_of_other_sites_hide_a_rare_category_unless_a_site_tells_
         assert (await sites.ask(course(formula="kg ~ ward + age"))).state == "done"
         study = await approved_study(sites)
         assert (await sites.ask(course(formula="kg ~ ward * age"), study=study)).state == "done"
-        assert (await sites.ask(course("statistics", by="ward"), study=study)).state == "done"
+        by_ward = course("statistics", {"drop": ["w"]}, by="ward")  # w has another scale at east
+        assert (await sites.ask(by_ward, study=study)).state == "done"
         assert (await sites.ask(course(formula="kg ~ ward", by_site=True), study=study)).state == "done"
         kinks = {"derive": {f"k{at}": f"sqrt((day - {at})^2)" for at in (98, 100, 102)}}
         assert (await sites.ask(course(formula="kg ~ k98 + k100 + k102", data=kinks), study=study)).state == "done"

@@ -1,5 +1,6 @@
 # `make demo` and `make test` do all their own set-up, in .venv.
-PYTHON ?= python3
+# ray and onnxruntime, which slow tests need, have no build for a newer Python than that of .python-version.
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 BIN := .venv/bin
 
 # Tests start hundreds of processes, each of which would compile the package anew.

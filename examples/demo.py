@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import shlex
 import socket
 import sys
 from asyncio.subprocess import PIPE, STDOUT, Process
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -30,15 +31,21 @@ LOSS_ROUND = 12  # after which the consenting site is killed
 ACCURACY = 0.93
 
 
+def free_addresses() -> Iterator[str]:
+    """Below the ports that the system hands out, so that no other socket gets one while its site is down."""
+    for port in random.sample(range(20_000, 30_000), 100):
+        with suppress(OSError):
+            socket.create_server(("127.0.0.1", port)).close()
+            yield f"127.0.0.1:{port}"
+
+
 class Demo:
     """The processes of the five sites."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
         NetworkKey.generate().save(home / "network.key")
-        with ExitStack() as held:
-            sockets = {name: held.enter_context(socket.create_server(("127.0.0.1", 0))) for name in NAMES}
-            self.hosts = {name: f"127.0.0.1:{each.getsockname()[1]}" for name, each in sockets.items()}
+        self.hosts = dict(zip(NAMES, free_addresses(), strict=False))
         self.processes: dict[str, Process] = {}
         self.models: dict[str, str] = {}  # the last line of each survivor
         self.said: set[str] = set()  # the first sentences of the notes so far, since all sites give the same

@@ -69,7 +69,7 @@ class Service:
     async def predict(self, request: web.Request) -> web.Response:
         try:
             point = torch.tensor([float(request.query[name]) for name in ("x", "y")])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise web.HTTPBadRequest(text="give two numbers, as in /predict?x=0.1&y=0.2") from None
         if self.served is None:
             raise web.HTTPServiceUnavailable(text="there is no model yet")

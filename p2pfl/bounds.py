@@ -12,17 +12,17 @@ p2pfl.errors.ConfigError: walk.steps is 0; it must be at least 1
 from __future__ import annotations
 
 import math
+from annotationlib import Format, get_annotations
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ENDLESS", "bounded", "check_bounds", "choices_of", "choose", "one_of"]
 
-NumberT = TypeVar("NumberT", int, float)
 
 ENDLESS = 10**12
 """The number of rounds of a loop or a course without an end: 30 years at a thousand rounds a second."""
@@ -47,7 +47,13 @@ class _Interval:
         return (low if self.above is None else f"be above {self.above}") + ", and be finite" * (self.below == math.inf)
 
 
-def bounded(default: NumberT, *, kw_only: bool = False, repr: bool = True, **limits: float) -> NumberT:  # noqa: A002
+def bounded[NumberT: (int, float)](
+    default: NumberT,
+    *,
+    kw_only: bool = False,
+    repr: bool = True,  # noqa: A002 - as in dataclasses.field
+    **limits: float,
+) -> NumberT:
     """A field of a dataclass with the lower limit `least` or `above`, and perhaps the upper limit `most` or `below`."""
     options: dict[str, Any] = {"kw_only": True} if kw_only else {}  # False would override the choice of the class
     found: NumberT = field(default=default, repr=repr, metadata={"bounds": _Interval(**limits)}, **options)
@@ -86,10 +92,11 @@ def _declared(kind: type) -> dict[str, _Interval | tuple[str, ...]]:
     """The bounds of each field. A subclass that only changes a default keeps them, unless `checked_by` is set."""
     found = {}
     for base in reversed(kind.__mro__):
+        own = get_annotations(base, format=Format.FORWARDREF)
         for name, each in vars(base).get("__dataclass_fields__", {}).items():
             if "bounds" in each.metadata:
                 found[name] = each.metadata["bounds"]
-            elif isinstance(each.default, str) and name in base.__annotations__ and "checked_by" not in each.metadata:
+            elif isinstance(each.default, str) and name in own and "checked_by" not in each.metadata:
                 with suppress(NameError):  # a user's class may name a type that only type checkers see
                     alone = type(name, (), {"__annotations__": {name: each.type}, "__module__": base.__module__})
                     if choices := choices_of(get_type_hints(alone)[name]):

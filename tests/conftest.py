@@ -55,6 +55,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Imports make many objects and little garbage, so the garbage collector pauses meanwhile."""
+    sys.modules["triton"] = None  # as with torch for CPUs; at the exit, it would print its frozen objects as leaks
     gc.disable()
     try:
         return (yield)
@@ -109,6 +110,8 @@ def reserved_ports() -> Iterator[None]:
 def repeatable_examples() -> Iterator[None]:
     """Hypothesis also draws constants from all loaded modules, so even a seeded test depends on those before it."""
     with pytest.MonkeyPatch.context() as patch:
+        # Its check that somebody holds its generator cannot see objects that `frozen_objects` has hidden.
+        patch.setattr("hypothesis.internal.entropy.FREE_THREADED_CPYTHON", True)
         if hypothesis.settings().derandomize:
             patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda path: False)
         yield

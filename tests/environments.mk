@@ -2,8 +2,8 @@
 
 # The README's ways in, from a wheel: with the lowest versions in pyproject.toml, and with the newest ones. Each takes
 # its own Python, because old versions have no wheels for a new one.
-OLDEST_PYTHON ?= python3.11
-NEWEST_PYTHON ?= python3.14
+OLDEST_PYTHON ?= python3.14
+NEWEST_PYTHON ?= python3.15
 
 # The arguments: a Python, a folder for its environment, and a file of constraints.
 define ways_in
@@ -20,7 +20,7 @@ test-lowest:
 	mkdir -p build
 	$(OLDEST_PYTHON) -I tests/project/lowest_versions.py >build/lowest.txt
 	$(call ways_in,$(OLDEST_PYTHON),build/lowest,build/lowest.txt)
-	build/lowest/bin/pip install --dry-run --quiet --constraint build/lowest.txt monai==1.4.0 flwr==1.30.0
+	build/lowest/bin/pip install --dry-run --quiet --constraint build/lowest.txt monai flwr
 
 test-newest:
 	$(call ways_in,$(NEWEST_PYTHON),build/newest,constraints.txt)

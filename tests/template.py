@@ -138,6 +138,7 @@ if __name__ == "__main__":
     loaded: set[str] = set()
     atexit.register(abandon, loaded)  # before the libraries register theirs, so that it runs last
     gc.disable()
+    sys.modules["triton"] = None  # as with torch for CPUs; at each exit, it would print its frozen objects as leaks
     for library in sys.argv[1:]:
         importlib.import_module(library)
     del sys.path[0]

@@ -2,7 +2,7 @@
 #   docker build -f examples/deploy/Dockerfile -t p2pfl .
 # PyPI's torch brings 4 GB for GPUs. Where there is none, name an index that has its CPU build, too:
 #   docker build --build-arg PIP_EXTRA_INDEX_URL=ADDRESS -f examples/deploy/Dockerfile -t p2pfl .
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY p2pfl p2pfl
@@ -10,7 +10,7 @@ COPY examples examples
 COPY topologies topologies
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 ARG PIP_EXTRA_INDEX_URL
 COPY constraints.txt /tmp/constraints.txt
 COPY --from=build /wheels /wheels

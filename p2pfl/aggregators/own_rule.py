@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.import_path import failure_of, load_callable, taken
@@ -23,13 +23,12 @@ if TYPE_CHECKING:
 
 __all__ = ["OwnRule", "needs"]
 
-RuleT = TypeVar("RuleT", bound=Callable[..., "Tensor"])
 
 _NEEDS = "p2pfl_needs"  # the attribute that `needs` sets
 _TRIED = 5  # numbers in each update of a trial, and the fewest updates in a trial with sparse ones
 
 
-def needs(fewest: Callable[[int], int]) -> Callable[[RuleT], RuleT]:
+def needs[RuleT: Callable[..., "Tensor"]](fewest: Callable[[int], int]) -> Callable[[RuleT], RuleT]:
     """Declare how many updates a rule needs to withstand `f` malicious ones. Without this, it is 2 f + 1.
 
     >>> from torch import Tensor

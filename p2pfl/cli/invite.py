@@ -153,7 +153,7 @@ def _moment(text: str) -> int:
             whole_day = len(text) <= len(date.max.isoformat())
             told = datetime.fromisoformat(f"{date.fromisoformat(text)}T23:59:59" if whole_day else text)
             moment = told.replace(year=min(told.year, _LAST_YEAR)).timestamp()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise ConfigError(
                 f"--expires is {text[:40]!r}; give a span such as 7d, or a date such as 2030-01-31"
             ) from None

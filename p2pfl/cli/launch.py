@@ -8,7 +8,8 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
@@ -68,9 +69,8 @@ def launch_command(arguments: list[str]) -> int:
     _tell_of_late_options(options)
     allow_open_files(options.nodes, _FILES_OF_SCRIPT)
     folder = _group_folder(options)
-    hosts = _free_addresses(options.nodes)
     own_arguments = options.arguments[1:] if options.arguments[:1] == ("--",) else options.arguments
-    with TemporaryDirectory(prefix="p2pfl-") as secrets:
+    with TemporaryDirectory(prefix="p2pfl-") as secrets, _free_addresses(options.nodes) as hosts:
         key = Path(secrets, "network.key")
         NetworkKey.generate().save(key)
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
@@ -118,10 +118,18 @@ def _group_folder(options: LaunchOptions) -> Path:
     return folder
 
 
-def _free_addresses(count: int) -> tuple[str, ...]:
+@contextmanager
+def _free_addresses(count: int) -> Iterator[tuple[str, ...]]:
+    """They stay bound, so that no other program gets one while the sites start."""
     with ExitStack() as held:
-        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return tuple(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
+        sockets = [held.enter_context(socket.socket()) for _ in range(count)]
+        for each in sockets:
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            each.bind(("127.0.0.1", 0))
+        addresses = tuple(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
+        if sys.platform != "linux":  # only there can a site listen at a port that stays bound
+            held.close()
+        yield addresses
 
 
 async def _launch(places: list[Launched], command: list[str], loop: dict[str, str]) -> None:

@@ -45,7 +45,7 @@ from p2pfl.text import json_line, shell_word
 
 __all__ = ["status_command"]
 
-Statuses = AsyncGenerator[NodeStatus, None]
+Statuses = AsyncGenerator[NodeStatus]
 
 _RUNS = Path("runs")
 _EVERY_SECONDS = 1.0
@@ -212,8 +212,8 @@ async def _read(session: aiohttp.ClientSession, url: str, *, follow: bool) -> St
         raise ConfigError(f"TLS with {url} failed; check the address, or name the node's CA with --tls-ca") from error
     except aiohttp.ClientConnectorError as error:
         reason = system_words(error.os_error)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         reason = "it does not answer" + " (with TLS, write https://)" * url.startswith("http:")
-    except (msgspec.DecodeError, aiohttp.http.HttpProcessingError):
+    except msgspec.DecodeError, aiohttp.http.HttpProcessingError:
         reason = "its answer is not that of a p2pfl node"
     raise PeerUnreachable(f"no status from {url}: {reason}; check that a node listens there, or give its run folder")

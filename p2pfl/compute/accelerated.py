@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.cohort import CohortCompute
@@ -17,7 +17,6 @@ from p2pfl.learn.training.backends import tier_of
 
 __all__ = ["Accelerated", "assigned"]
 
-ResultT = TypeVar("ResultT")
 
 _TOGETHER = 10  # small models need this many times the weights of a large one, because a CPU batches them well too
 
@@ -55,10 +54,10 @@ class Accelerated(ComputeDecorator):
         self._least = least
         self._together = isinstance(compute, CohortCompute)
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         return await self._compute.run(self._sent((job,))[0])
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         return await self._compute.run_all(self._sent(jobs))
 
     @property
@@ -67,7 +66,7 @@ class Accelerated(ComputeDecorator):
         usage = self._accelerator.usage
         return [] if usage is None else [usage]
 
-    def _sent(self, jobs: Sequence[Job[ResultT]]) -> list[Job[ResultT]]:
+    def _sent[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[Job[ResultT]]:
         return assigned(jobs, self._accelerator, self._least, together=self._together)
 
     def __repr__(self) -> str:

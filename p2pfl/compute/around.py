@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pfl.compute.job import Compute, Job
 
 __all__ = ["ComputeDecorator", "Watched"]
-
-ResultT = TypeVar("ResultT")
 
 
 class ComputeDecorator:
@@ -27,10 +25,10 @@ class ComputeDecorator:
     def examples_per_second(self) -> float | None:
         return self._compute.examples_per_second
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         return await self._compute.run(await self._changed(job))
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         return await self._compute.run_all([await self._changed(job) for job in jobs])
 
     async def _changed(self, job: Job[Any]) -> Job[Any]:
@@ -51,7 +49,7 @@ class Watched(ComputeDecorator):
         super().__init__(compute)
         self._told = told
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         try:
             result = await self._compute.run(job)
         except Exception as error:
@@ -60,7 +58,7 @@ class Watched(ComputeDecorator):
         await self._told([(job, result)])
         return result
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         results = await self._compute.run_all(jobs)
         await self._told(list(zip(jobs, results, strict=True)))
         return results

@@ -31,7 +31,7 @@ import math
 import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import ComputeError, ConfigError, PrivacySpent
@@ -39,10 +39,10 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.import_path import taken
 from p2pfl.learn.seeded import restart_loaders, seeded
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["ArrayFunctions", "ArrayJob", "ArrayResult", "Correction", "further_parameters"]
 
-ResultT = TypeVar("ResultT")
 
 _OF_ROUND = ("spec", "seed", "round", "seat")
 _OFFERED = ("weights", "params", *_OF_ROUND)
@@ -173,7 +173,7 @@ class ArrayFunctions:
             return await function(*arguments, **keywords)
         return await self._on_thread(blocking)
 
-    async def _on_thread(self, work: Callable[[], ResultT]) -> ResultT:
+    async def _on_thread[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
         # run_in_executor, because an event loop with a virtual clock waits for it
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
@@ -205,7 +205,7 @@ class ArrayFunctions:
 def further_parameters(function: Callable[..., Any], offered: tuple[str, ...]) -> tuple[str, ...]:
     """The offered names that a function has as parameters after its first one."""
     try:
-        _, *further = (*inspect.signature(function).parameters, "")
+        _, *further = (*signature_of(function).parameters, "")
     except ValueError:  # a built-in function
         return ()
     return tuple(name for name in further if name in offered)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -29,8 +29,6 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.training.accelerator import DeviceUsage, parse_device
 
 __all__ = ["Ray"]
-
-ResultT = TypeVar("ResultT")
 
 
 class Ray(WorkerPool["_Remote"]):
@@ -84,7 +82,7 @@ class Ray(WorkerPool["_Remote"]):
         """The use that the workers have made of their GPUs."""
         return [worker.usage for worker in self._workers if worker.usage is not None]
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         vectors = shared_vectors(jobs)
         with self.open():
             self._store.add(vectors)

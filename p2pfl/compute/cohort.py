@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.compute.inline import Inline, outcome, portable
 from p2pfl.compute.job import Job
@@ -12,8 +12,6 @@ from p2pfl.learn.training.backends import Tiers, fit_all
 from p2pfl.learn.training.train import Fit
 
 __all__ = ["CohortCompute", "outcomes"]
-
-ResultT = TypeVar("ResultT")
 
 
 class CohortCompute(Inline):
@@ -27,7 +25,7 @@ class CohortCompute(Inline):
         self._asked: list[tuple[Job[Any], asyncio.Future[Any]]] = []  # jobs of this turn
         self._tiers = Tiers()
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         self._refuse_if_closed()
         loop = asyncio.get_running_loop()
         if not self._asked:
@@ -36,7 +34,7 @@ class CohortCompute(Inline):
         self._asked.append((job, answer))
         return await answer
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         self._refuse_if_closed()
         return outcomes(jobs, self._tiers)
 

@@ -15,12 +15,10 @@ from functools import partial
 from multiprocessing import resource_tracker, spawn
 from multiprocessing.context import SpawnContext
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 __all__ = ["Daemons", "allow_children", "spawning"]
 
-ResultT = TypeVar("ResultT")
-P = ParamSpec("P")
 
 _starting = threading.RLock()
 
@@ -38,7 +36,7 @@ class Daemons(Executor):
         for thread in self.threads:
             thread.start()
 
-    def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
+    def submit[**P, ResultT](self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
         if self._closed:
             raise RuntimeError("this compute has been closed")
         future: Future[ResultT] = Future()

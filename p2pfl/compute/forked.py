@@ -200,7 +200,7 @@ class Forked:
         pid, parcel = self.pid, self._parcel
         try:
             body = self._pipe.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             code = self.end()
             if parcel is not None:
                 parcel.future.set_exception(WorkerLost.ended(f"worker process {pid}", code))

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from p2pfl.compute.job import Job
 
 __all__ = ["Inline", "ListCompute", "outcome", "portable"]
-
-ResultT = TypeVar("ResultT")
 
 
 class ListCompute(ABC):
@@ -19,14 +17,14 @@ class ListCompute(ABC):
 
     examples_per_second = None  # unknown before it is measured
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         (found,) = await self.run_all((job,))
         if isinstance(found, Exception):
             raise found
         return found
 
     @abstractmethod
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         """See `Compute.run_all`."""
 
 
@@ -38,7 +36,7 @@ class Inline(ListCompute):
     def __init__(self) -> None:
         self._closed = False
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         self._refuse_if_closed()
         return [outcome(job) for job in jobs]
 
@@ -53,7 +51,7 @@ class Inline(ListCompute):
         return "<Inline>"
 
 
-def outcome(job: Job[ResultT]) -> ResultT | Exception:
+def outcome[ResultT](job: Job[ResultT]) -> ResultT | Exception:
     """Run a job here and now. Gives its result or its error."""
     try:
         return job()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, Generic, Protocol, TypeVar
+from typing import ClassVar, Protocol
 
 from torch import Tensor
 
@@ -33,11 +33,8 @@ __all__ = [
     "OutputsJob",
 ]
 
-ResultT_co = TypeVar("ResultT_co", covariant=True)
-ResultT = TypeVar("ResultT")
 
-
-class Job(Protocol[ResultT_co]):
+class Job[ResultT_co](Protocol):
     """A computation that can run anywhere: it depends only on its own data, and has no side effects."""
 
     @property
@@ -166,7 +163,7 @@ class ClippedSumJob:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class CallJob(Generic[ResultT]):
+class CallJob[ResultT]:
     """Any other computation. It is never sent to another process."""
 
     call: Callable[[], ResultT]
@@ -177,7 +174,7 @@ class CallJob(Generic[ResultT]):
         return self.call()
 
 
-class CipherJob(CallJob[ResultT]):
+class CipherJob[ResultT](CallJob[ResultT]):
     """Work on ciphertexts. It uses keys and secret random numbers, but no model, so it can run on another thread."""
 
 
@@ -194,14 +191,14 @@ class Compute(Protocol):
         """The speed with one job, if it is known beforehand; see `Job.examples`."""
         ...
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         """Run a job, and give its result or raise its error.
 
         A cancelled call gets no result, but a job that has started may still run to its end. Raises RuntimeError after
         `close`.
         """
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         """Run many jobs, and give their results in order, with an error in place of each failed one.
 
         Jobs of one call may be computed together. Raises RuntimeError after `close`.

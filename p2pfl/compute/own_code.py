@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import torch
 
@@ -23,8 +23,6 @@ from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.train import FitResult
 
 __all__ = ["OwnCompute"]
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -45,14 +43,14 @@ class OwnCompute:
     parallel: ClassVar[int] = 1
     examples_per_second: ClassVar[float] = math.inf  # so that no training is cut short, or repeated to measure it
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         if isinstance(job, EvaluateJob) and isinstance(job.model, BareModel):
             return cast("ResultT", await self._evaluate(job))
         if isinstance(job, FitJob) and isinstance(job.model, BareModel) and job.shard is self.shard and not job.task:
             return cast("ResultT", await self._train(job))
         raise ComputeError("the algorithm chooses examples or changes the model, but only your own code has them")
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         results: list[Any] = []
         for job in jobs:
             try:

@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -25,7 +25,6 @@ from p2pfl.system.capacity import available_cpus
 
 __all__ = ["Processes", "available_cpus"]
 
-ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.compute")
 
 
@@ -51,7 +50,7 @@ class Processes(ListCompute):
         if self._forks is not None and can_fork():
             self._forks.start(things)
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         if self._forks is None or not can_fork():  # a library may register its device at any time
             return await self._spawned().run_all(jobs)
         if self._polars is None or not self._polars.finds(jobs):
@@ -97,7 +96,7 @@ class _Forks(WorkerPool[Forked]):
             worker.end()
             worker.start()
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         with self.open():
             self._known.meet(jobs)
             for worker in self._workers:

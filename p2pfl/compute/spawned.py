@@ -155,7 +155,7 @@ class _Spawned:
         """Explain why the block could not pack an object, or why the worker could not unpack it."""
         try:
             yield
-        except (WorkerLost, WorkersBroken):
+        except WorkerLost, WorkersBroken:
             raise
         except (OSError, MemoryError) as error:
             refusal = WorkerLost.refused(error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextvars import copy_context
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from p2pfl.compute.daemons import Daemons
 from p2pfl.compute.inline import ListCompute, outcome
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from p2pfl.compute.job import Job
 
 __all__ = ["Threads"]
-
-ResultT = TypeVar("ResultT")
 
 
 class Threads(ListCompute):
@@ -31,7 +29,7 @@ class Threads(ListCompute):
     def parallel(self) -> int:
         return len(self._workers.threads)
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         # run_in_executor, because event loops with a virtual clock wait for it.
         loop = asyncio.get_running_loop()
         # The context has the functions that a program has given to `simulate`.

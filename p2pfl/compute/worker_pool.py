@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
-from typing import Any, Generic, ParamSpec, Protocol, TypeGuard, TypeVar, cast
+from typing import Any, Protocol, TypeGuard, cast
 
 import msgspec
 from safetensors.torch import load, save
@@ -29,7 +29,6 @@ __all__ = [
     "received", "sendable", "shared_vectors",
 ]  # fmt: skip
 
-P = ParamSpec("P")
 Portable = FitJob | EvaluateJob | FeaturesJob
 """Jobs that can be sent to a worker."""
 Outcome = FitResult | Evaluation | Outputs | Exception
@@ -138,9 +137,6 @@ class Worker(Protocol):
         ...
 
 
-WorkerT = TypeVar("WorkerT", bound=Worker)
-
-
 def shared_vectors(jobs: Sequence[Job[Any]]) -> list[Tensor]:
     """The parameter vectors that several jobs share, and that of a single job. These are worth sending separately.
 
@@ -151,7 +147,7 @@ def shared_vectors(jobs: Sequence[Job[Any]]) -> list[Tensor]:
     return list({id(vector): vector for vector in vectors if uses[id(vector)] > 1 or len(jobs) == 1}.values())
 
 
-class WorkerPool(ListCompute, Generic[WorkerT]):
+class WorkerPool[WorkerT: Worker](ListCompute):
     """A group of workers. Jobs that cannot be sent to them run on the local event loop."""
 
     def __init__(self, workers: Sequence[WorkerT], end: Callable[[], None], *, batched: bool = False) -> None:
@@ -278,7 +274,7 @@ def _cost(job: Portable) -> int:
 class _Away(Executor):
     """An executor that runs a call at once, and uses the future from the call as its result."""
 
-    def submit(self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[Any]:
+    def submit[**P](self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[Any]:
         return cast("Future[Any]", fn(*args, **kwargs))
 
 

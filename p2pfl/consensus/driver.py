@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pfl.consensus.actions import (
     NO_SEAT,
@@ -74,8 +74,6 @@ __all__ = ["Ask", "ConsensusDriver", "Deposed", "Hold", "Keep"]
 
 log = logging.getLogger(__name__)
 
-ResultT = TypeVar("ResultT")
-AnswerT = TypeVar("AnswerT", bound=Message)
 _OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
 _SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
 
@@ -386,7 +384,7 @@ class ConsensusDriver:
         """Count the signatures of these voters of a closed group, even while nobody claims their seats."""
         self._view.recall(voters)
 
-    async def ask(self, peer: Peer, request: Request[AnswerT]) -> AnswerT:
+    async def ask[AnswerT: Message](self, peer: Peer, request: Request[AnswerT]) -> AnswerT:
         """Ask a peer for a part of a round that it has reported."""
         return cast(AnswerT, await self._former.get(peer.id, partial(ask_across_links, peer))(request))
 
@@ -454,7 +452,7 @@ class ConsensusDriver:
         endorse = await self.spreader.gather(Endorse, request.notice, peer)
         return await self._receive(Endorsed, Claim(peer.id, await self.asker(peer)), endorse)
 
-    async def _receive(self, kind: type[ResultT], leader: Claim, request: Follow | Endorse) -> ResultT:
+    async def _receive[ResultT](self, kind: type[ResultT], leader: Claim, request: Follow | Endorse) -> ResultT:
         with _fetching_from_asker():
             return await self._call(kind, self._machine.receive, leader, request)
 
@@ -474,7 +472,7 @@ class ConsensusDriver:
 
     # -- into the machine --------------------------------------------------------------------------------------------
 
-    async def _call(self, kind: type[ResultT], method: Callable[..., None], *arguments: object) -> ResultT:
+    async def _call[ResultT](self, kind: type[ResultT], method: Callable[..., None], *arguments: object) -> ResultT:
         await self.begun()
         result = await self._submit(method, *arguments)
         assert isinstance(result, kind), "each input has one kind of result"

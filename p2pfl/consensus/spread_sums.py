@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.consensus.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.node.peer import Peer
@@ -32,7 +32,6 @@ __all__ = [
     "spread_stage",
 ]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_SEALED_BYTES = 256
 
 
@@ -78,7 +77,7 @@ class SpreadReveal(Request[Seeds], tag="spread/reveal", reveals=Reveals.MASKED_S
 
 
 @contextmanager
-def spread_stage(
+def spread_stage[ReplyT: Message](
     spreader: Spreader, requests: Mapping[Peer, Request[ReplyT]]
 ) -> Iterator[Mapping[Peer, Request[ReplyT]]]:
     """The requests to send for a stage of a sum. Wait for their answers within the block."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -60,13 +60,12 @@ __all__ = [
     "with_settings", "with_settled_weights", "with_topology", "written_tables",
 ]  # fmt: skip
 
-SettingsT = TypeVar("SettingsT")
 _ABOUT_SITES = frozenset({"server_trains", "fraction", "quorum", "robust"})
 _COMMON = (("data", "files"), ("data", "prepare"), ("model", "start"), ("model", "wire"))  # not for [nodes]
 
 
 @dataclass(frozen=True, slots=True)
-class Config(Generic[SettingsT]):
+class Config[SettingsT]:
     """A course file. Only `[course] name` is required; everything else has a default."""
 
     course: SettingsT
@@ -457,7 +456,7 @@ def is_course_of(config: Config[Any], run: Mapping[str, Any]) -> bool:
     """Whether the tables of a stored or offered run describe this course. Damaged ones do not."""
     try:
         return bool(run) and agreed_hash(completed(run, default_tables(config))) == course_hash(config)
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         return False
 
 

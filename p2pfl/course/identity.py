@@ -144,7 +144,7 @@ def stored_differences(stored: Mapping[str, Any], course: Mapping[str, Any]) -> 
         return said
     try:  # `differences` skips the keys that only one of them has, as in data.categories
         then, now = agreed_settings(stored), agreed_settings(course)
-    except (AttributeError, KeyError, TypeError):  # the stored file is damaged
+    except AttributeError, KeyError, TypeError:  # the stored file is damaged
         return ""
     names = sorted(then.keys() ^ now.keys())
     return " ".join(f"{name}={then[name]}" if name in then else f"no {name}" for name in names)

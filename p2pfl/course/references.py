@@ -412,7 +412,7 @@ def may_be_in(path: str, folder: Path) -> bool:
     try:
         steps = (named, *named.parents) if where.endswith(".py") else (named, *named.parents, Path(f"{named}.py"))
         return any(step.resolve().is_relative_to(folder.resolve()) for step in steps)
-    except (OSError, ValueError, RuntimeError):  # an impossible name, or a loop of links
+    except OSError, ValueError, RuntimeError:  # an impossible name, or a loop of links
         return True
 
 
@@ -429,7 +429,7 @@ def is_in_working_folder(path: str) -> bool:
         if file is None or {file.parent.resolve(), file.resolve().parent} != {Path.cwd().resolve()}:
             return False
         return any(name in _defined(statement) for statement in ast.parse(file.read_bytes()).body)
-    except (OSError, ValueError, RuntimeError, SyntaxError):
+    except OSError, ValueError, RuntimeError, SyntaxError:
         return False
 
 

@@ -61,7 +61,7 @@ def stored_tables(folder: Path) -> dict[str, Any]:
     """The course of a run as nested tables; empty if its file is missing or damaged."""
     try:
         return msgspec.json.decode(upgraded(folder).read("course.json"), type=dict[str, Any])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
 
 
@@ -69,7 +69,7 @@ def given_settings(folder: Path) -> list[str] | None:
     """The names of the settings that did not have their default when a host began its run; None if unknown."""
     try:
         return msgspec.json.decode(upgraded(folder).read(GIVEN), type=list[str])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -25,7 +25,6 @@ from p2pfl.rounds.stopping import Goal
 
 __all__ = ["OWN_MODEL", "SCRIPT_MODEL", "CourseShape", "Flow", "Membership"]
 
-SpecT = TypeVar("SpecT")
 
 Flow = Literal["server", "peers", "columns", "tables"]
 """Updates go to a server or to neighbours; parties have different columns; or sites add up sums over their tables."""
@@ -325,6 +324,6 @@ class CourseShape:
         """The training settings by seat."""
         return TrainSpecs.of(self._table(TrainSpec, "train"), self.nodes, self.groups)
 
-    def _table(self, kind: type[SpecT], *path: str) -> SpecT:
+    def _table[SpecT](self, kind: type[SpecT], *path: str) -> SpecT:
         table = value_at(self.tables, *path)
         return table if isinstance(table, kind) else msgspec.convert({} if table is None else table, kind)

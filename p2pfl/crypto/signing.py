@@ -73,7 +73,7 @@ def verify_signed(peer_id: str, statement: bytes, signature: str) -> bool:
         return False
     try:
         content = base64.b64decode(signature, altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):  # ValueError: non-ASCII characters
+    except binascii.Error, ValueError:  # ValueError: non-ASCII characters
         return False
     public_key = content[:PUBLIC_KEY_BYTES]
     return peer_id_of(public_key) == peer_id and verify(public_key, statement, content[PUBLIC_KEY_BYTES:])

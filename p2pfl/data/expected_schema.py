@@ -172,7 +172,7 @@ class ExpectedSchema:
             mend = "put the same nodes.txt beside the triples, and use the same release of p2pfl"
             yield f"{whose} has other nodes than {self.whose}; {mend}"
         mine, others = (sorted(each.fields, key=lambda field: field.name) for each in (own, theirs))
-        if len(mine) != len(others) or not all(map(FieldKind.suits, mine, others)):
+        if len(mine) != len(others) or not all(map(FieldKind.suits, mine, others, strict=True)):
             said = (f"the fields {', '.join(map(str, each))}" if each else "one tensor" for each in (mine, others))
             yield f"{whose} has examples of {next(said)}, but {self.whose} of {next(said)}; give all hosts the same"
 

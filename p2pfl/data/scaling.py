@@ -77,7 +77,7 @@ class Scaling:
         if by_pixel:
             deviations = np.sqrt(np.maximum(squares - means**2, 0))
             centres, spreads = means, np.maximum(deviations, _FLATTEST * spreads.repeat(len(means) // channels))
-        return cls(*zip(*map(_rounded, centres.tolist(), spreads.tolist()), strict=True))
+        return cls(*zip(*map(_rounded, centres.tolist(), spreads.tolist(), strict=True), strict=True))
 
     def apply(self, x: Tensor) -> Tensor:
         """The same examples, scaled. Images have a mean and a divisor for each channel, or for each pixel."""

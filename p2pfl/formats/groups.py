@@ -127,7 +127,7 @@ def _content(folder: Draft, name: str) -> bytes:
     """Empty for a missing file. Raises JournalError, so that no file is replaced only because it cannot be read."""
     try:
         return folder.read(name)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
     except OSError as error:
         raise JournalError(f"{folder.path / name} cannot be read: {error.strerror or error}") from error

@@ -34,7 +34,7 @@ def _rename_row_count(draft: Draft) -> None:
         from p2pfl.journal.state import parse  # noqa: PLC0415 - loads numpy, which most readers do not need
 
         state, _ = parse(draft.read(_ROWS))
-    except (OSError, JournalError):  # there is none, or its reader reports the damage
+    except OSError, JournalError:  # there is none, or its reader reports the damage
         return
     if "rows" in state:
         draft.rename(_ROWS, _ROW_COUNT)

@@ -115,7 +115,7 @@ def object_of(path: Path) -> dict[str, Any]:
     """Read a JSON object from a file. Returns an empty one if the file is missing or damaged."""
     try:
         found = orjson.loads(path.read_bytes())
-    except (OSError, orjson.JSONDecodeError):
+    except OSError, orjson.JSONDecodeError:
         return {}
     return found if isinstance(found, dict) else {}
 

@@ -130,10 +130,14 @@ class Ledger:
     def _connect(self) -> sqlite3.Connection:
         """Open a new connection for each use, because the calls come from different threads."""
         database = sqlite3.connect(self.path, timeout=10.0)
-        database.execute("pragma fullfsync = on")  # for macOS, as in p2pfl/system/atomic.py; it covers checkpoints too
-        database.execute("pragma journal_mode = wal")
-        database.execute("pragma synchronous = full")
-        database.execute("pragma foreign_keys = on")
+        try:
+            database.execute("pragma fullfsync = on")  # for macOS, as in system/atomic.py; it covers checkpoints too
+            database.execute("pragma journal_mode = wal")
+            database.execute("pragma synchronous = full")
+            database.execute("pragma foreign_keys = on")
+        except sqlite3.Error:  # as with a damaged file
+            database.close()
+            raise
         return database
 
     def _prepare(self) -> None:

@@ -222,7 +222,7 @@ def _earlier_file(folder: Path, number: int) -> Path:
 def _numbers(folder: Path) -> list[int]:
     try:
         names = os.listdir(folder / SENT_EARLIER)  # noqa: PTH208 - paths are slow
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return sorted(int(found[1]) for name in names if (found := _NUMBERED.fullmatch(name)))
 
@@ -231,7 +231,7 @@ def _stored_totals(folder: Path) -> _EarlierTotals:
     path = folder / SENT_EARLIER / _TOTALS
     try:
         return msgspec.json.decode(path.read_bytes(), type=_EarlierTotals)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return _EarlierTotals()
     except msgspec.DecodeError as error:
         log.warning("%s is damaged, so the files beside it are added up again: %s", path, error)

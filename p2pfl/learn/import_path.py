@@ -6,7 +6,6 @@ import ast
 import hashlib
 import importlib
 import importlib.util
-import inspect
 import multiprocessing
 import os
 import sys
@@ -19,9 +18,10 @@ from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.system.declarations import signature_of
 from p2pfl.system.users_code import is_users_file
 
 __all__ = [
@@ -52,8 +52,6 @@ _IN_PYTHON = "<python>"  # in place of a module, for the objects of `name_object
 _objects: ContextVar[dict[str, object]] = ContextVar("objects")
 _loaded: dict[tuple[object, str], Any] = {}  # the results of `loaded_once`, by loader and import path
 _imported: dict[str, tuple[str, str]] = {}  # the user's modules that import paths have brought in: file and hash
-
-KindT = TypeVar("KindT")
 
 
 def failure(error: Exception, file: str) -> str:
@@ -91,7 +89,7 @@ def load_object(field: str, path: str) -> object:
     return getattr(module, name, None)
 
 
-def loaded_once(load: Callable[[str], KindT]) -> Callable[[str], KindT]:
+def loaded_once[KindT](load: Callable[[str], KindT]) -> Callable[[str], KindT]:
     """Remember what `load` gives for an import path until `forget_loaded`, so that a run does not change its code."""
 
     @wraps(load)
@@ -126,7 +124,7 @@ def forget_loaded() -> None:
     _executed.cache_clear()
 
 
-def load_instance(field: str, path: str, kind: type[KindT]) -> KindT:
+def load_instance[KindT](field: str, path: str, kind: type[KindT]) -> KindT:
     """The object of the class `kind` that an import path names. Raises ConfigError, as `load_callable` does."""
     module, name = _load(field, path)
     found = getattr(module, name, None)
@@ -196,7 +194,7 @@ def taken(what: str, function: Callable[..., Any], offered: Collection[str]) -> 
     Raises ConfigError if the function needs any other parameter. Its message starts with `what`.
     """
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
     except ValueError as error:
         raise ConfigError(f"{what} is a built-in; it must be a function written in Python") from error
     for parameter in parameters:

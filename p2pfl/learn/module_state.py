@@ -188,7 +188,7 @@ def _put_names(names: dict[Any, Any], kept: dict[Any, Any], but: Collection[str]
 
 
 def _put_items(items: list[Any] | deque[Any], kept: list[Any]) -> None:
-    if len(items) != len(kept) or not all(map(is_, items, kept)):
+    if len(items) != len(kept) or not all(map(is_, items, kept, strict=True)):
         items.clear()
         items.extend(kept)
 

@@ -45,7 +45,7 @@ class ExampleCounter:
             if stated := _stated_size(batch):
                 return stated
             sizes = _sizes(batch, is_stacked=collate in (default_collate, default_convert))
-        except (KeyError, RuntimeError):  # a dict that serves its keys as attributes; a nested tensor
+        except KeyError, RuntimeError:  # a dict that serves its keys as attributes; a nested tensor
             sizes = []
         if (sampler is None or full == 1) and _has_single_label(batch):
             return 1
@@ -90,7 +90,7 @@ def length_of(data: Any) -> int:
     """0 if it has none."""
     try:
         return len(data)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return 0
 
 

@@ -64,7 +64,7 @@ def _tokens(tokenizer: Any) -> list[str]:
     """Each token with its number. Tokens may be bytes, and a tokenizer of the user's may give a list."""
     try:
         vocabulary = tokenizer.get_vocab()
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return []
     if isinstance(vocabulary, Mapping):
         return sorted(f"{number} {token}" for token, number in vocabulary.items())

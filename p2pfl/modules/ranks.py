@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import orjson
 import torch
@@ -24,7 +24,6 @@ from p2pfl.modules.shards import TensorPart
 
 __all__ = ["LONGEST_DAYS", "Ranks"]
 
-KeyT = TypeVar("KeyT", str, int)
 LONGEST_DAYS = 30  # a rank may evaluate or save for hours; a dead one closes its connection at once
 _TICK_SECONDS = 0.25  # while the site waits for others, its ranks notice a dead rank or Ctrl-C within this time
 
@@ -106,7 +105,9 @@ class Ranks:
 
     # -- tensors -----------------------------------------------------------------------------------------------------
 
-    def gathered(self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]) -> Iterator[tuple[KeyT, Tensor]]:
+    def gathered[KeyT: (str, int)](
+        self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
+    ) -> Iterator[tuple[KeyT, Tensor]]:
         """The whole tensors, one at a time, for the speaker. The other ranks must run the loop too, and get none.
 
         A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
@@ -126,7 +127,7 @@ class Ranks:
                         whole[slices_of(regions[place])] = values
                 yield name, whole
 
-    def scattered(
+    def scattered[KeyT: (str, int)](
         self,
         call: str,
         tensors: Mapping[KeyT, Tensor | TensorPart],
@@ -149,7 +150,7 @@ class Ranks:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
 
-    def _shards(
+    def _shards[KeyT: (str, int)](
         self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
     ) -> list[tuple[KeyT, TensorPart, list[Region]]]:
         """This rank's part of each tensor, and the regions of all.

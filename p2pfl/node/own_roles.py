@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError, require
 from p2pfl.node.events import Event, Trouble
@@ -26,9 +26,6 @@ class _Seated(Protocol):
     def is_running(self) -> bool: ...
 
     def emit(self, event: Event) -> None: ...
-
-
-NodeT = TypeVar("NodeT", bound=_Seated)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +55,7 @@ def roles_at(roles: SeatRoles | None, seat: int) -> Sequence[object]:
     return made
 
 
-async def run_beside(name: str, run: Callable[[NodeT], Awaitable[None]], node: NodeT) -> None:
+async def run_beside[NodeT: _Seated](name: str, run: Callable[[NodeT], Awaitable[None]], node: NodeT) -> None:
     """Run the task of the role `name`. The failure of a peer ends only this task, and any other error is raised."""
     try:
         await run(node)

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.errors import LinkClosed, LinkError, LinkFault, LinkRefused, MessageError, P2pflError, RemoteProtocolError
 from p2pfl.link.base import LinkStatistics
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Peer", "Quarantine", "require_seat", "tell_all"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
-PartT = TypeVar("PartT", bound=Message)
 _MAX_IGNORED = 100  # types of unusable messages that are reported for one peer
 _MAX_CONNECTIONS = 4  # the active one, and duplicates that are still open
 
@@ -137,7 +135,7 @@ class Peer:
         """
         await self.tell_encoded(encode(statement(message)))
 
-    async def ask(self, request: Request[ReplyT]) -> ReplyT:
+    async def ask[ReplyT: Message](self, request: Request[ReplyT]) -> ReplyT:
         """Send a request and wait for its reply. Cancelling the call cancels the peer's handler.
 
         Raises RemoteError if the peer's handler failed or its reply breaks the protocol, LinkError if the peer is not
@@ -158,7 +156,7 @@ class Peer:
         finally:
             connection.cancel(number)  # does nothing once there is a reply
 
-    def stream(self, request: Request[Stream[PartT]]) -> AbstractAsyncContextManager[Stream[PartT]]:
+    def stream[PartT: Message](self, request: Request[Stream[PartT]]) -> AbstractAsyncContextManager[Stream[PartT]]:
         """Send a request that is answered by a stream, and read the parts as they come:
 
             async with peer.stream(Rows("patients")) as rows:

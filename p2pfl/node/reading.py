@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AbstractContextManager, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
 from p2pfl.errors import (
     LinkClosed,
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Reading", "StreamSource"]
 
-PartT = TypeVar("PartT", bound=Message)
-
 
 class StreamSource(Sender, Protocol):
     """The peer that sends a stream, as far as the reader needs it; see Peer."""
@@ -44,7 +42,7 @@ class StreamSource(Sender, Protocol):
     def waiting(self, what: str) -> AbstractContextManager[Any]: ...
 
 
-class Reading(Generic[PartT]):
+class Reading[PartT: Message]:
     """The reader's end of a stream; see `Peer.stream`."""
 
     def __init__(self, peer: StreamSource, request: Request[Stream[PartT]]) -> None:

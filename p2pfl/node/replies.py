@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeGuard, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, Self, TypeGuard, cast
 
 from p2pfl.errors import LinkClosed, LinkError, P2pflError, RemoteUnready, UserError
 from p2pfl.link.base import LinkStatistics
@@ -25,10 +25,9 @@ if TYPE_CHECKING:
 __all__ = ["Asking", "Caller", "Calls", "Replies"]
 
 _PROGRESS_BYTES = 1 << 18  # a large transfer that gets this much further between two losses makes progress
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 
-class Asking(ABC, Generic[ReplyT]):
+class Asking[ReplyT: Message](ABC):
     """Requests to many peers, sent when the block is entered. See Replies."""
 
     failed: dict[Peer, P2pflError]
@@ -55,7 +54,7 @@ class Calls(Protocol):
     peers: tuple[Peer, ...]
     """The nodes that were reached, by seat. Only `ask_all` sends to them."""
 
-    def ask_all(self, request: Request[ReplyT]) -> Asking[ReplyT]:
+    def ask_all[ReplyT: Message](self, request: Request[ReplyT]) -> Asking[ReplyT]:
         """The request to all of them, not yet sent."""
 
     async def close(self) -> None:
@@ -88,7 +87,7 @@ class _Patience:
         return new
 
 
-class Replies(Asking[ReplyT]):
+class Replies[ReplyT: Message](Asking[ReplyT]):
     """`async with node.ask_all(peers, request) as replies: async for peer, reply in replies: ...`
 
     The loop ends when every peer has replied or failed. Leaving the block cancels open requests, also at the peers.
@@ -253,7 +252,7 @@ class Replies(Asking[ReplyT]):
                     await self._node.change(looked)
                 while not peer.connected:
                     await self._node.change()
-        except (TimeoutError, LinkClosed):  # the deadline has passed, or the node has stopped
+        except TimeoutError, LinkClosed:  # the deadline has passed, or the node has stopped
             self._settle(peer, error)
         else:
             await self._ask_later(peer, self._body(peer))

@@ -114,5 +114,5 @@ def weighted_mean(weighted: Iterable[tuple[float | None, float]]) -> float | Non
     total = sum(weight for _, weight in there)
     try:
         return number(math.fsum(value * weight for value, weight in there) / total) if total else None
-    except (OverflowError, ValueError):  # finite values, but too large to add
+    except OverflowError, ValueError:  # finite values, but too large to add
         return None

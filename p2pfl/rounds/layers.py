@@ -8,13 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import TypeVar
 
 from p2pfl.rounds.algorithm import SeatContext
 
 __all__ = ["Layer", "layered"]
-
-StrategyT = TypeVar("StrategyT")
 
 
 class Layer(IntEnum):
@@ -29,7 +26,7 @@ class Layer(IntEnum):
     COMPRESSION = 6  # after the noise, so that it costs no privacy
 
 
-def layered(
+def layered[StrategyT](
     strategy: StrategyT, context: SeatContext, wrappers: Mapping[Layer, Callable[[StrategyT, SeatContext], StrategyT]]
 ) -> StrategyT:
     """Wrap a strategy in order. A wrapper returns its argument if the course does not ask for its layer."""

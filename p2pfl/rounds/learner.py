@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from torch import Tensor
 
@@ -39,7 +39,6 @@ from p2pfl.wire.tensor import Schema, Tensors
 
 __all__ = ["LARGE", "Learner", "SeatExamples", "Variety", "seed_of"]
 
-ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.rounds")
 
 LARGE = 1 << 18
@@ -313,7 +312,7 @@ class Learner:
         """The result of `outputs` with the inputs of a layer, but without the values. Workers can compute it."""
         return await self._run(FeaturesJob(params, self.model, shard, layer, seed), "computing the model's outputs")
 
-    async def _run(self, job: Job[ResultT], what: str) -> ResultT:
+    async def _run[ResultT](self, job: Job[ResultT], what: str) -> ResultT:
         if isinstance(getattr(job, "shard", None), SealedShard):
             refuse_read(what)
         try:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Any, NoReturn, Self, TypeVar, cast
+from typing import Any, NoReturn, Self, cast
 
 from torch import Tensor
 
@@ -25,7 +25,6 @@ from p2pfl.rounds.steering import Steering
 
 __all__ = ["ScriptLearner"]
 
-ResultT = TypeVar("ResultT")
 
 _SCRIPT_CHOOSES = ("epochs", "steps", "batch_size", "lr", "momentum", "weight_decay")
 """The numbers of [train] whose defaults would say something false about a script."""
@@ -182,7 +181,7 @@ class ScriptLearner(Learner):
     async def evaluate(self, params: Tensor, shard: Shard, *, own: bool = True) -> NoReturn:
         _refuse(self.steering, f"measures a loss, which only the script can; use another algorithm, {_OWN_MODEL}")
 
-    async def _run(self, job: Job[ResultT], what: str) -> NoReturn:
+    async def _run[ResultT](self, job: Job[ResultT], what: str) -> NoReturn:
         _refuse(self.steering, f"runs the model, which only the script can; use another algorithm, {_OWN_MODEL}")
 
 

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.script.loop.rounds import GroupRound, GroupRounds
@@ -15,8 +14,6 @@ from p2pfl.script.places.simulated import GroupThread
 
 __all__ = ["BlockingRound", "BlockingRounds", "LoopThread"]
 
-ResultT = TypeVar("ResultT")
-TreeT = TypeVar("TreeT")
 _LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C through
 
 
@@ -45,7 +42,7 @@ class LoopThread:
                 raise
             self._began.set_exception(error)
 
-    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Await `work()` in the loop. Ctrl-C at any moment cancels it, and is raised once it has ended."""
         if not self._thread.is_alive():
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
@@ -78,7 +75,7 @@ class LoopThread:
             raise
         return started.result().result()
 
-    def call(self, function: Callable[[], ResultT]) -> ResultT:
+    def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         """Call a function in the loop, or here once that has ended."""
         if not self._thread.is_alive() or threading.current_thread() is self._thread:
             return function()
@@ -105,7 +102,7 @@ class LoopThread:
         self._thread.join()
 
 
-class BlockingRound(Generic[TreeT]):
+class BlockingRound[TreeT]:
     """See `GroupRound`."""
 
     def __init__(self, round: GroupRound[TreeT], thread: GroupThread) -> None:
@@ -136,7 +133,7 @@ class BlockingRound(Generic[TreeT]):
         return repr(self._round)
 
 
-class BlockingRounds(Generic[TreeT]):
+class BlockingRounds[TreeT]:
     """See `GroupRounds`."""
 
     def __init__(self, rounds: GroupRounds[TreeT], thread: GroupThread) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.group.calls.round_calls import calling_line
@@ -39,7 +39,6 @@ from p2pfl.system.forks import abandon
 
 __all__ = ["BlockingGroup", "Group"]
 
-TreeT = TypeVar("TreeT")
 _AMONG_PEERS = "peers"
 
 
@@ -199,7 +198,7 @@ class Group:
         """Wait until this node is a member, as every call does. Only a group that was entered at once needs that."""
         await self._open_entry().ready()
 
-    def rounds(  # noqa: PLR0913 - options, each given by its name
+    def rounds[TreeT](  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
         count: int | None = None,
@@ -249,14 +248,14 @@ class Group:
         """End the loop of rounds for all members, after this member's present round."""
         await self._open_entry().finish()
 
-    async def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
+    async def start_from[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         """One member's pytree, which travels without a mask. A member that comes later gets the latest mean of it.
 
         Raises InvalidTree if the pytree differs from the others' in its names, shapes or types.
         """
         return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
+    async def average[TreeT](self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers in or beside arrays are rounded.
 
         With `weight=0`, this member adds nothing, which under masks needs `may_be_left_out`. `name` tells calls with
@@ -274,11 +273,11 @@ class Group:
         """
         return await self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
 
-    async def sum(self, tree: TreeT, *, name: str = "") -> TreeT:
+    async def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         """The sum over the members that take part in this step. Integers are exact. See `average`."""
         return await self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
-    async def _call(self, asked: TreeCall[TreeT]) -> TreeT:
+    async def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         """Check the arguments of a call, and make it.
 
         Each public method finds the script's line itself, since `calling_line` looks exactly one frame above it.
@@ -511,7 +510,7 @@ class BlockingGroup:
         self._group = group
         self._thread = thread
 
-    def rounds(  # noqa: PLR0913 - options, each given by its name
+    def rounds[TreeT](  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
         count: int | None = None,
@@ -534,16 +533,16 @@ class BlockingGroup:
     def finish(self) -> None:
         self._thread.run(self._group.finish)
 
-    def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
+    def start_from[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         return self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
+    def average[TreeT](self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         return self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
 
-    def sum(self, tree: TreeT, *, name: str = "") -> TreeT:
+    def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         return self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
-    def _call(self, asked: TreeCall[TreeT]) -> TreeT:
+    def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         return self._thread.run(lambda: self._group._call(asked))
 
     @property

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import LinkClosed, LinkError, MessageError, P2pflError, RemoteError, RemoteProtocolError
 from p2pfl.link.memory.network import GOODBYE_SECONDS, MemoryLink, MemoryNetwork
@@ -32,7 +32,6 @@ from p2pfl.wire.session import Failed, Session
 
 __all__ = ["Switchboard"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _WAVE = 256  # seats whose roles are made together, which is faster than making each for its request
 
 
@@ -90,7 +89,7 @@ class SleeperCalls:
         self.peers = tuple(self.links)
         self._open = len(self.peers)
 
-    def ask_all(self, request: Request[ReplyT]) -> Replies[ReplyT]:
+    def ask_all[ReplyT: Message](self, request: Request[ReplyT]) -> Replies[ReplyT]:
         """The request to all seats, not yet sent."""
         assert self.replies is None, "a seat on call is asked once"
         self.replies = _CallReplies(self, request)
@@ -143,7 +142,7 @@ class _SeatedPeer(Peer):
         return self._dispatch
 
 
-class _CallReplies(Replies[ReplyT]):
+class _CallReplies[ReplyT: Message](Replies[ReplyT]):
     """The replies of sleeping seats. The request is the first on each link, so all links carry the same packet."""
 
     def __init__(self, calls: SleeperCalls, request: Request[ReplyT]) -> None:

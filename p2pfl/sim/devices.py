@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from p2pfl.compute.job import Job
 
 __all__ = ["Device", "DeviceSpec", "speed_of"]
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,18 +57,18 @@ class Device:
         self.busy = 0  # unfinished jobs
         self._closed = False
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         """Run a job. Its result arrives after the time that this device needs."""
         outcome = await self._result(job)
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         """Run jobs one after the other. Returns all results when the last job has finished."""
         return [await self._result(job) for job in jobs]
 
-    async def _result(self, job: Job[ResultT]) -> ResultT | Exception:
+    async def _result[ResultT](self, job: Job[ResultT]) -> ResultT | Exception:
         if self._closed:
             raise RuntimeError("this device has been closed")
         begun = self._backlog.begin(job, job.examples / self.examples_per_second)

@@ -19,13 +19,12 @@ from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pfl.errors import CourseError, UserError
 
 __all__ = ["Stalled", "VirtualLoop", "run_virtual"]
 
-ResultT = TypeVar("ResultT")
 _RESOLUTION = time.get_clock_info("monotonic").resolution  # asyncio runs timers early by up to this time
 _MAX_NAMED = 5  # tasks in the message of Stalled
 
@@ -159,7 +158,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         finally:
             self.computing -= 1
 
-    def run_in_executor(  # type: ignore[override]  # typeshed spells it with TypeVarTuple
+    def run_in_executor[ResultT](  # type: ignore[override]  # typeshed spells it with TypeVarTuple
         self, executor: Executor | None, func: Callable[..., ResultT], *args: Any
     ) -> asyncio.Future[ResultT]:
         """Run a function on another thread.
@@ -179,7 +178,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             return future
         return self.in_turn(future)
 
-    def in_turn(self, future: asyncio.Future[ResultT]) -> asyncio.Future[ResultT]:
+    def in_turn[ResultT](self, future: asyncio.Future[ResultT]) -> asyncio.Future[ResultT]:
         """Return a future with the result of `future`. Such futures finish in the order of these calls, when idle."""
         turn: asyncio.Future[ResultT] = self.create_future()
         # This cancels `future` if `turn` is cancelled; otherwise it is done already.
@@ -236,7 +235,7 @@ def _place(task: asyncio.Task[Any]) -> str:
     return f"{task.get_name()} in {code.co_qualname} ({Path(code.co_filename).name}:{frames[-1].f_lineno})"
 
 
-def run_virtual(work: Coroutine[Any, Any, ResultT], start: float = 0.0) -> ResultT:
+def run_virtual[ResultT](work: Coroutine[Any, Any, ResultT], start: float = 0.0) -> ResultT:
     """Run a coroutine on a new VirtualLoop whose clock begins at `start` seconds, like `asyncio.run`.
 
     Raises Stalled if it would wait for ever, and UserError if an event loop is running already, as in a notebook.

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Set
-from typing import Generic, TypeVar
 
 __all__ = ["Retries"]
 
-MemberT = TypeVar("MemberT", bound=Hashable)
 _FIRST_PAUSE_SECONDS = 0.25
 _LONG_SECONDS = 8.0
 _BARRED_SUMS = 64  # so a member that is not mended costs one sum in 65
 
 
-class Retries(Generic[MemberT]):
+class Retries[MemberT: Hashable]:
     """The failures since a leader's last sum. Members that have spoilt an attempt stay out while the rest are enough.
 
     >>> retries, everybody = Retries(max_pause=8.0), {"a", "b", "c", "d"}

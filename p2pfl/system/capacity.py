@@ -123,7 +123,7 @@ def _installed_gpus() -> list[str]:
     """The numbers of NVIDIA's devices. Asking torch would load it."""
     try:
         listed = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, check=True, timeout=30).stdout
-    except (OSError, subprocess.SubprocessError):  # the host has no working driver
+    except OSError, subprocess.SubprocessError:  # the host has no working driver
         return []
     return [str(number) for number in range(sum(line.startswith(b"GPU ") for line in listed.splitlines()))]
 
@@ -148,5 +148,5 @@ def _numbers(*files: Path) -> list[int]:
     """The numbers in files of a control group; none if a file is missing, or says "max" for no limit."""
     try:
         return [int(word) for file in files for word in file.read_text("ascii").split()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

@@ -19,7 +19,7 @@ _FULL_COLLECTION_PAUSE = 100  # in collections of the middle generation; loading
 # The objects of these packages save nothing when they are collected. Files are checked one by one.
 _NOTHING_TO_SAVE = (
     "_asyncio.", "_io.", "aiohttp.", "asyncio.", "builtins.", "contextlib.", "logging.", "multiprocessing.process.",
-    "p2pfl.", "selectors.", "socket.", "torch._logging.", "uvloop.",
+    "multiprocessing.resource_tracker.", "p2pfl.", "selectors.", "socket.", "torch._logging.", "uvloop.",
 )  # fmt: skip
 
 
@@ -46,6 +46,8 @@ def collect_less() -> None:
 
 def _leave_libraries_whole() -> None:
     """Python takes half a second to take torch apart. That is needed only if a finalizer may still save data."""
+    if "triton" in sys.modules:  # It comes with torch for CUDA, and would print each object that is left as a leak.
+        return
     objects = gc.get_objects()
     try:
         kinds = set(map(type, objects))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import ParamSpec, TypeVar
 
 __all__ = ["HUGE", "offload", "on_thread_if", "unhurried"]
 
@@ -15,16 +14,15 @@ loop, because a thread would cost more than they do.
 """
 _STEPS_AT_ONCE = 64  # each return to the event loop costs about as much as a step
 
-ResultT = TypeVar("ResultT")
-Given = ParamSpec("Given")
 
-
-async def on_thread_if(is_slow: bool, call: Callable[..., ResultT], *args: object) -> ResultT:
+async def on_thread_if[ResultT](is_slow: bool, call: Callable[..., ResultT], *args: object) -> ResultT:
     """`offload` for work that is slow for fewer numbers, such as hashing."""
     return await asyncio.to_thread(call, *args) if is_slow else call(*args)
 
 
-async def offload(numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs) -> ResultT:
+async def offload[**Given, ResultT](
+    numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs
+) -> ResultT:
     """Run `call`, which reads `numel` numbers, on another thread if they are many.
 
     If the caller is cancelled, the call still runs to its end. So it must not change anything that others read

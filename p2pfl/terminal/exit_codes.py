@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import sys
 import threading
@@ -70,6 +71,7 @@ def leaving() -> Iterator[None]:
         for act in last:
             act()
         if not codes or (sys.flags.dev_mode and not any(thread.daemon for thread in threading.enumerate())):
+            gc.unfreeze()  # Triton, which comes with torch for CUDA, would print each frozen object as a leak.
             return
         for stream in filter(None, (sys.stdout, sys.stderr)):  # None: it was closed before the process started
             with suppress(OSError):

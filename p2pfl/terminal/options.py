@@ -159,6 +159,6 @@ def _statements(kind: type) -> list[ast.stmt]:
         text = Path(inspect.getfile(kind)).read_text("utf-8") if kind.__module__.startswith("p2pfl.") else ""
         alone = re.search(rf"^class {kind.__qualname__}\b.*\n(?:[ )].*\n|\n)*", text, re.MULTILINE)
         declared: Any = ast.parse(alone[0] if alone else textwrap.dedent(inspect.getsource(kind))).body[0]
-    except (OSError, TypeError, SyntaxError):  # a user's class may have no source
+    except OSError, TypeError, SyntaxError:  # a user's class may have no source
         return []
     return list(declared.body)

@@ -16,7 +16,7 @@ from dataclasses import MISSING
 from enum import EnumType
 from itertools import takewhile
 from types import NoneType
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from p2pfl.bounds import choices_of, choose
 from p2pfl.errors import ConfigError, require
@@ -25,14 +25,13 @@ from p2pfl.terminal.options import SHORT, Given, Option, alternatives, options_o
 
 __all__ = ["given_options", "last_value", "parse", "values_of", "wants_help"]
 
-OptionsT = TypeVar("OptionsT")
 
 _OPTION = re.compile(r"--?(?!inf$)[A-Za-z][^ =]*(=|$)")  # neither a negative number nor a sentence
 _HELP = ("-h", "--help")
 _TRUTHS = {"true": True, "false": False}
 
 
-def parse(
+def parse[OptionsT](
     kind: type[OptionsT],
     arguments: Sequence[str],
     program: str,

@@ -71,7 +71,7 @@ def parameters(family: str) -> Mapping[str, inspect.Parameter]:
     """
     if family not in FAMILIES:
         raise unknown("family", family, FAMILIES)
-    found = dict(inspect.signature(FAMILIES[family], eval_str=True).parameters)
+    found = dict(inspect.signature(FAMILIES[family], eval_str=True).parameters)  # noqa: TID251 - our own
     del found["n"]
     return found
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Hashable, Mapping
-from typing import Literal, TypeVar
+from typing import Literal
 
 from p2pfl.topology.graph import Topology
 
@@ -17,12 +17,11 @@ __all__ = [
     "topology_weights", "uniform_weights",
 ]  # fmt: skip
 
-Key = TypeVar("Key", bound=Hashable)
 Missing = Literal["self", "renormalise"]
 """The use of the weight of missing messages; see `received_weights`."""
 
 
-def own_weight(row: Mapping[Key, float]) -> float:
+def own_weight[Key: Hashable](row: Mapping[Key, float]) -> float:
     """The node's own weight: the rest of the row.
 
     >>> own_weight({"ann": 0.25, "bob": 0.25})
@@ -31,7 +30,9 @@ def own_weight(row: Mapping[Key, float]) -> float:
     return 1.0 - math.fsum(row.values())
 
 
-def metropolis_weights(own_degree: int, degrees: Mapping[Key, int], *, lazy: bool = False) -> dict[Key, float]:
+def metropolis_weights[Key: Hashable](
+    own_degree: int, degrees: Mapping[Key, int], *, lazy: bool = False
+) -> dict[Key, float]:
     """Metropolis-Hastings weights: 1 / (1 + the larger of the two degrees).
 
     Both ends of a link use the same weight, so the mean is kept. `lazy` halves the weights, which makes all eigenvalues
@@ -46,7 +47,7 @@ def metropolis_weights(own_degree: int, degrees: Mapping[Key, int], *, lazy: boo
     return {other: share / (1 + max(own_degree, degree)) for other, degree in degrees.items()}
 
 
-def uniform_weights(neighbors: Collection[Key]) -> dict[Key, float]:
+def uniform_weights[Key: Hashable](neighbors: Collection[Key]) -> dict[Key, float]:
     """Equal weights for the node and all its neighbors.
 
     This keeps the mean only if all degrees are equal. Otherwise, the result is a mean weighted by degree + 1. See
@@ -63,7 +64,7 @@ def push_sum_share(out_degree: int) -> float:
     return 1 / (1 + out_degree)
 
 
-def received_weights(
+def received_weights[Key: Hashable](
     row: Mapping[Key, float], received: Collection[Key], missing: Missing = "self"
 ) -> dict[Key, float]:
     """The row for a round in which only the models of the neighbors in `received` arrived.

@@ -19,7 +19,7 @@ import enum
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import orjson
@@ -42,7 +42,6 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, sche
 
 __all__ = ["Body", "Incoming", "MismatchError", "announced", "decode", "encode", "pack", "unpack"]
 
-MessageT = TypeVar("MessageT", bound=Message)
 _INT_BOUNDS = (-(1 << 63), (1 << 64) - 1)
 _TENSOR_KEYS = {"tensors", "at"}  # a JSON object with exactly these keys describes tensors
 _MAX_JSON = 240 * 1024  # bytes; a head of a link takes 256 KiB
@@ -99,7 +98,7 @@ def encode(message: Message) -> Body:
     return body
 
 
-def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:
+def decode[MessageT: Message](kind: type[MessageT], incoming: Incoming) -> MessageT:
     """Decode a received message. Fields that `kind` does not have are ignored.
 
     Raises MismatchError, with the field's name, if a field is missing or has another type. Raises RemoteProtocolError

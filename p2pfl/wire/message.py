@@ -27,12 +27,10 @@ from functools import lru_cache
 from typing import (
     Any,
     ClassVar,
-    Generic,
     Literal,
     NamedTuple,
     Protocol,
     Self,
-    TypeVar,
     Union,
     cast,
     dataclass_transform,
@@ -42,6 +40,7 @@ from typing import (
 )
 
 from p2pfl.errors import MessageError
+from p2pfl.system.declarations import annotated_names
 from p2pfl.wire.array_methods import add_array_methods
 from p2pfl.wire.fields import check_fields
 from p2pfl.wire.packet import BUILT_IN
@@ -52,11 +51,6 @@ __all__ = [
     "handlers_of", "is_own_type", "replies_to", "reveals_of", "statement", "task_in", "wire_tag_of",
 ]  # fmt: skip
 
-RoleT = TypeVar("RoleT")
-PeerT = TypeVar("PeerT")
-PartT = TypeVar("PartT", bound="Message", covariant=True)
-ReplyT = TypeVar("ReplyT", bound="Message | Stream[Any]")
-StreamingT = TypeVar("StreamingT", bound="Request[Stream[Any]]")
 _MARK = "__p2pfl_message__"
 
 
@@ -83,7 +77,7 @@ class Message:
 
     def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None, task: str = "") -> None:
         super().__init_subclass__()
-        if "tag" in inspect.get_annotations(cls):
+        if "tag" in annotated_names(cls):
             raise MessageError(f"{cls.__name__} has a field named tag, which every message type has already; rename it")
         cls.tag = tag or cls.__name__
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
@@ -98,13 +92,15 @@ class Message:
 
     @overload
     @classmethod
-    def handler(
+    def handler[RoleT, PeerT](
         cls, method: Callable[[RoleT, Self, PeerT], Coroutine[Any, Any, None]]
     ) -> Callable[[RoleT, Self, PeerT], Coroutine[Any, Any, None]]: ...
 
     @overload
     @classmethod
-    def handler(cls, method: Callable[[RoleT, Self, PeerT], None]) -> Callable[[RoleT, Self, PeerT], None]: ...
+    def handler[RoleT, PeerT](
+        cls, method: Callable[[RoleT, Self, PeerT], None]
+    ) -> Callable[[RoleT, Self, PeerT], None]: ...
 
     @classmethod
     def handler(cls, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -145,7 +141,7 @@ class Statement(Protocol):
     _is_asked: ClassVar[Literal[False]]
 
 
-class Stream(Protocol[PartT]):
+class Stream[PartT: Message](Protocol):
     """Many replies to one request, sent as they are made: `class Rows(Request[Stream[Row]])`.
 
     The handler is an async generator, and the other node reads with `async for`:
@@ -170,7 +166,7 @@ class Stream(Protocol[PartT]):
         """The next part."""
 
 
-class Request(Message, Generic[ReplyT]):
+class Request[ReplyT: Message | Stream[Any]](Message):
     """A message with one reply: `class Train(Request[Update])`.
 
     `class Vote(Request[Yes | No])` has a reply of one of two types; use `match` to tell them apart. `class
@@ -181,13 +177,13 @@ class Request(Message, Generic[ReplyT]):
 
     @overload  # type: ignore[override]  # the handler of a request returns a reply; that of a statement does not
     @classmethod
-    def handler(
+    def handler[RoleT, PeerT](
         cls, method: Callable[[RoleT, Self, PeerT], Coroutine[Any, Any, ReplyT]]
     ) -> Callable[[RoleT, Self, PeerT], Coroutine[Any, Any, ReplyT]]: ...
 
     @overload
     @classmethod
-    def handler(
+    def handler[StreamingT: Request[Stream[Any]], RoleT, PeerT](
         cls: type[StreamingT], method: Callable[[RoleT, StreamingT, PeerT], ReplyT]
     ) -> Callable[[RoleT, StreamingT, PeerT], ReplyT]: ...
 

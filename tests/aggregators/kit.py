@@ -108,7 +108,7 @@ def _leaves_its_inputs_alone(constructor: Constructor) -> None:
     for rank in (2, 0, 1):
         aggregator.add(rank, vectors[rank], weights[rank])
     aggregator.value()
-    assert all(map(torch.equal, vectors, copies))
+    assert all(map(torch.equal, vectors, copies, strict=True))
 
 
 def _is_empty(constructor: Constructor) -> None:

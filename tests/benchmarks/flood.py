@@ -283,7 +283,7 @@ async def ask_politely(node: Node, seconds: float) -> AsyncIterator[float]:
                 [peer] = await node.linked()
                 await peer.ask(Fetch())
             yield loop.time() - start
-        except (TimeoutError, LinkError):
+        except TimeoutError, LinkError:
             yield seconds
         await asyncio.sleep(0.2)
 

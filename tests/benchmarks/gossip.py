@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -33,7 +33,6 @@ from tests.benchmarks.simulation import hand
 from tests.benchmarks.simulation.drawing import draw
 from tests.benchmarks.simulation.workload import SCENARIOS, Work
 
-ResultT = TypeVar("ResultT")
 DEGREE = 8
 HAND_LOOP_MS = 39.6  # that a round of the digits scenario takes by hand where 60 us were asked for
 
@@ -45,7 +44,7 @@ class Timed(Inline):
         super().__init__()
         self.seconds = 0.0
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         started = time.process_time()
         try:
             return await super().run_all(jobs)

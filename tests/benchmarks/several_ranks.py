@@ -138,7 +138,9 @@ def main(arguments=None):
         first, *others = sites.models()
         counts = [int(line.split()[-2]) for line in sites.output(2).splitlines() if line.endswith(" sites")]
     found = loss_of(first, held_out)
-    is_one = all(all(map(torch.equal, first.state_dict().values(), other.state_dict().values())) for other in others)
+    is_one = all(
+        all(map(torch.equal, first.state_dict().values(), other.state_dict().values(), strict=True)) for other in others
+    )
     before = loss_of(loaded(options.model), held_out)
     print(f"sites in each round: {counts}; all have one model: {is_one}; loss {before:.4f} before, {found:.4f} after")
     if options.kill:

@@ -66,7 +66,7 @@ def test_steps_change_every_tensor_and_a_missing_mean_is_noticed() -> None:
     before = [tensor.clone() for tensor in tensors]
     steps = RandomSteps(tensors, seat=0, members=4)
     steps.take()
-    assert not any(map(torch.equal, tensors, before))
+    assert not any(map(torch.equal, tensors, before, strict=True))
     with pytest.raises(AssertionError, match="off by"):
         steps.check(bits=4)
 

@@ -56,5 +56,5 @@ def test_the_callers_modes_change_nothing_and_stay(tmp_path: Path, monkeypatch: 
             before = modes()
             found = simulated(), next(p2pfl.load_run("runs/one").parameters())
             assert modes() == before, name
-        assert all(map(torch.equal, found, expected)), name
+        assert all(map(torch.equal, found, expected, strict=True)), name
         assert not any(each.is_inference() for each in found), name

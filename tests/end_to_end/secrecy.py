@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Coroutine
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import uvloop
@@ -63,7 +63,6 @@ async def client(played: Played, seat: int, address: str, doom: str) -> None:
 
 
 LOOPS = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
-ResultT = TypeVar("ResultT")
 
 
 def fork(played: Played, seat: int, doom: str) -> tuple[int, int]:
@@ -79,7 +78,7 @@ def fork(played: Played, seat: int, doom: str) -> tuple[int, int]:
     os._exit(0)
 
 
-def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run[ResultT](work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """On the loop that the command line names."""
     with asyncio.Runner(loop_factory=LOOPS[sys.argv[2]]) as runner:
         return runner.run(work)

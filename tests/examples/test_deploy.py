@@ -316,7 +316,7 @@ def test_no_registry_is_named() -> None:
     stages = {rest.partition(" AS ")[2] for name, rest in instructions() if name == "FROM"}
     images = {rest.split()[0] for name, rest in instructions() if name == "FROM"} - stages
     images |= set(re.findall(r"^\s*image:\s*(\S+)", read("compose.yaml"), re.MULTILINE))
-    assert images == {"python:3.12-slim", "p2pfl"}
+    assert images == {"python:3.15-slim", "p2pfl"}
     for path in DEPLOY.iterdir():
         assert not re.search(r"\b(ghcr|quay|gcr|docker)\.io\b|index-url", path.read_text(encoding="utf-8")), path
 

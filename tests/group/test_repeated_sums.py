@@ -33,7 +33,7 @@ def by_hand(count, rounds, lost):
     for round in range(rounds):
         trained = [weights[-1]] * count
         for _ in range(1 + (round in lost)):
-            trained, own = zip(*map(train, trained, states, range(count)), strict=True)
+            trained, own = zip(*map(train, trained, states, range(count), strict=True), strict=True)
             for local in states:
                 local["steps"] += 1
         weights.append(np.average(trained, weights=sizes))

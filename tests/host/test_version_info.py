@@ -15,7 +15,7 @@ from p2pfl.link.encrypted.handshake import PROTOCOL
 
 def test_it_is_what_runs() -> None:
     own = own_software()
-    assert own.torch == torch.__version__
+    assert own.torch in (torch.__version__, torch.__version__.partition("+")[0])  # PyPI's metadata omits the build
     assert own.python == platform.python_version()
     assert own.protocol == str(PROTOCOL)
 

@@ -69,9 +69,10 @@ def test_on_a_full_disk_it_stays_where_it_is(tmp_path: Path, monkeypatch: pytest
 
     def full(path: Path, **options: float) -> sqlite3.Connection:
         database = connect(path, **options)
-        database.execute("pragma max_page_count = 1")  # which is as many as there are
-        database.execute("create table more (number)")
-        return database
+        with closing(database):
+            database.execute("pragma max_page_count = 1")  # which is as many as there are
+            database.execute("create table more (number)")
+        pytest.fail("the disk is not full")
 
     connect = sqlite3.connect
     with (

@@ -62,28 +62,28 @@ class Rounded(torch.autograd.Function):
         return d
 
 
-def without_gradients(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def without_gradients(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     with torch.no_grad():
         return layer(x)
 
 
-def in_half_precision(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def in_half_precision(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     with torch.autocast("cpu", torch.bfloat16):
         return layer(x).float()
 
 
-def only_for_tensors(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def only_for_tensors(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     return layer(x) * 0.1 if isinstance(x, Tensor) else layer(x)
 
 
-def hooked_on_the_way(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def hooked_on_the_way(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     h = layer(x)
     if isinstance(h, Tensor) and h.requires_grad:
         h.register_hook(lambda d: d.clamp(-0.01, 0.01))
     return h
 
 
-def with_its_slope(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def with_its_slope(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     with torch.enable_grad():
         x = x if x.requires_grad else x.clone().requires_grad_()
         h = layer(x).tanh()
@@ -91,63 +91,63 @@ def with_its_slope(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
     return h + slope.square().mean(1, keepdim=True)
 
 
-def with_its_slope_by_function(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def with_its_slope_by_function(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     return layer(x) + torch.func.grad(lambda z: layer(z).tanh().sum())(x).mean(1, keepdim=True)
 
 
-def freezing_in_time(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def freezing_in_time(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     if torch.is_grad_enabled() or not isinstance(x, Tensor):
         m.calls += 1
     return layer(x)
 
 
-def bounded(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def bounded(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     layer.weight.data.clamp_(-0.2, 0.2)
     return layer(x)
 
 
-def by_shape(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def by_shape(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     return layer(x) if x.shape == (5, WIDTH) else x
 
 
-def by_description(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def by_description(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     return layer(x) if f"{x.shape}".endswith(f"[5, {WIDTH}])") else x
 
 
-def catching(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def catching(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     try:
         return layer(x) * 0.3
     except Exception:
         return layer(x)
 
 
-def less_each_time(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def less_each_time(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     m.calls += 1
     return layer(x) / m.calls
 
 
-def centred(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def centred(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     m.mean = 0.5 * m.mean + 0.5 * x.detach().mean(0)
     return layer(x - m.mean)
 
 
-def with_the_last_state(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def with_the_last_state(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     h = layer(x) if m.state is None else layer(x) + m.state.detach().mean(0)
     m.state = h
     return h
 
 
-def by_exact_type(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def by_exact_type(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     return layer(x) * 0.2 if type(x) is Tensor else layer(x)
 
 
-def frozen_in_time(m: "Unusual", layer: nn.Module, x: Tensor) -> Tensor:
+def frozen_in_time(m: Unusual, layer: nn.Module, x: Tensor) -> Tensor:
     m.calls += 1
     layer.requires_grad_(m.calls < 3)
     return layer(x)
 
 
-WAYS: dict[str, Callable[["Unusual", nn.Module, Tensor], Tensor]] = {
+WAYS: dict[str, Callable[[Unusual, nn.Module, Tensor], Tensor]] = {
     "plain": lambda m, layer, x: layer(x),
     "no_grad": without_gradients,
     "detached": lambda m, layer, x: layer(x).detach() + x,

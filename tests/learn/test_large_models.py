@@ -27,7 +27,7 @@ def test_blocks_give_the_same_bytes(values: str, monkeypatch: pytest.MonkeyPatch
     cut = spec.transform(len(vector), None)
     assert cut != whole and cut.schema == whole.schema
     sent, same = (each.encode(vector, {}, torch.Generator().manual_seed(0)).payload for each in (whole, cut))
-    assert all(map(torch.equal, sent, same))
+    assert all(map(torch.equal, sent, same, strict=True))
     assert torch.equal(cut.decode(sent), whole.decode(sent))
 
 

@@ -147,6 +147,6 @@ def test_tensors_in_state_come_back_as_they_were_left():
     left = [nn.Parameter(X), nn.Parameter(Y, requires_grad=False), X.clone().requires_grad_(), X]
     found = unpacked_state(packed_state({"all": left}, "own:function"))["all"]
     assert [(type(each), each.requires_grad) for each in found] == [(type(each), each.requires_grad) for each in left]
-    assert all(map(torch.equal, found, left))
+    assert all(map(torch.equal, found, left, strict=True))
     with pytest.raises(ConfigError, match="Marked"):
         packed_state({"own": type("Marked", (nn.Parameter,), {})(X)}, "own:function")

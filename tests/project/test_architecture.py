@@ -91,8 +91,7 @@ BANNED = {
 }  # fmt: skip
 
 PURE_CALLS = {  # at import, a module may make values; it may not do anything
-    "ContextVar", "Fraction", "MappingProxyType", "Meta", "ParamSpec", "Path", "Struct", "TypeVar", "dataclass",
-    "get_args", "TypeVarTuple",
+    "ContextVar", "Fraction", "MappingProxyType", "Meta", "Path", "Struct", "TypeVar", "dataclass", "get_args",
     "dataclass_transform", "dataclasses.dataclass", "dataclasses.field", "datetime.timedelta", "dict", "field",
     "dict.fromkeys",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",

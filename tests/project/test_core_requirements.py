@@ -28,7 +28,6 @@ ON_DEMAND = {
     "torch": "trees of torch tensors",
     "uvloop": "a faster loop for scripts, if it is installed",
     "zeroconf": "--discover",
-    "zstandard": "an extra",
 }
 """Imports of the core that a group with numpy never reaches."""
 

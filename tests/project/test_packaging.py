@@ -55,14 +55,15 @@ def test_the_changelog_and_the_page_on_installing_name_this_version() -> None:
 @pytest.mark.parametrize(
     ("host", "named"),
     [
-        (("3.11.7", "Linux", "x86_64", "2.28"), None),
+        (("3.14.8", "Linux", "x86_64", "2.28"), None),
         (("3.14.0", "Darwin", "arm64", "14.0"), None),
-        (("3.12.1", "Darwin", "arm64", "26.1"), None),
+        (("3.15.1", "Darwin", "arm64", "26.1"), None),
+        (("3.13.0", "Linux", "x86_64", "2.28"), "PYTHON="),
         (("3.9.6", "Darwin", "arm64", "15.2"), "PYTHON="),
-        (("3.12.1", "Darwin", "arm64", "13.6.1"), "macOS 14"),
-        (("3.12.1", "Darwin", "x86_64", "15.2"), "Intel"),
-        (("3.12.1", "Linux", "x86_64", "2.17"), "glibc"),
-        (("3.12.1", "Linux", "aarch64", ""), "glibc"),
+        (("3.15.1", "Darwin", "arm64", "13.6.1"), "macOS 14"),
+        (("3.15.1", "Darwin", "x86_64", "15.2"), "Intel"),
+        (("3.15.1", "Linux", "x86_64", "2.17"), "glibc"),
+        (("3.15.1", "Linux", "aarch64", ""), "glibc"),
     ],
 )
 def test_a_host_without_our_torch_is_told_why(host: tuple[str, str, str, str], named: str | None) -> None:
@@ -72,7 +73,7 @@ def test_a_host_without_our_torch_is_told_why(host: tuple[str, str, str, str], n
 
 def test_make_checks_the_host_for_the_pinned_torch_before_it_installs() -> None:
     [pinned] = re.findall(r"^torch==(.*)", (ROOT / "constraints.txt").read_text("utf-8"), re.MULTILINE)
-    assert f"torch {pinned} " in str(obstacle("3.12.1", "Darwin", "arm64", "13.0"))  # a new pin needs new limits
+    assert f"torch {pinned} " in str(obstacle("3.15.1", "Darwin", "arm64", "13.0"))  # a new pin needs new limits
     first = (ROOT / "Makefile").read_text("utf-8").partition("\n.venv/package:")[2].splitlines()[1]
     assert "supported_platform" in first
     subprocess.run([sys.executable, *first.split()[1:]], cwd=ROOT, check=True, timeout=60)

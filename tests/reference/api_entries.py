@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pfl.system.declarations import signature_of
 from tests.reference.api_names import INTERNAL, OPAQUE, TABLES, UNBUILT
 from tests.reference.fields import ROOT
 
@@ -30,7 +31,7 @@ def is_our_class(value: object) -> bool:
 
 
 def function(name: str, value: Any) -> Entry:
-    signature = inspect.signature(value)
+    signature = signature_of(value)
     shown = f"{name}({_parameters(signature)})"
     if inspect.iscoroutinefunction(value):
         shown = f"async {shown}"
@@ -46,7 +47,7 @@ def constructor(name: str, value: type) -> Entry:
         return Entry(f"class {name}({', '.join(base.__name__ for base in value.__bases__)})", text)
     if value.__name__ in TABLES:
         return Entry(f"{name}(...)", text)
-    parameters = _parameters(inspect.signature(value))
+    parameters = _parameters(signature_of(value))
     if parameters in ("", "*args, **kwargs") or name in UNBUILT:
         return Entry(f"class {name}", text)
     return Entry(f"{name}({parameters})", text)

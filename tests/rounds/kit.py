@@ -6,7 +6,6 @@ A new course is one line in the list of test_course.py: the course, its settings
 from __future__ import annotations
 
 import asyncio
-import inspect
 import typing
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
@@ -38,11 +37,11 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.world import World
+from p2pfl.system.declarations import signature_of
 from p2pfl.topology.families import AnySchedule
 from p2pfl.wire.message import Request, answer_of, handled_by
 
 Roles = tuple[object, ...]
-EventT = typing.TypeVar("EventT", bound=Event)
 
 
 @cache
@@ -122,7 +121,7 @@ class Played:
         """All models to the last bit."""
         return b"".join(vector.numpy().tobytes() for vector in self.params)
 
-    def told(self, kind: type[EventT], seat: int | None = None) -> list[EventT]:
+    def told[EventT: Event](self, kind: type[EventT], seat: int | None = None) -> list[EventT]:
         """The events of one kind, of all seats or of one."""
         return [event for _, at, event in self.events if isinstance(event, kind) and seat in (None, at)]
 
@@ -196,7 +195,7 @@ def _annotates_its_messages(role: type) -> None:
     assert handlers or issubclass(role, Runs) or role.accompanies, f"{role.__name__} does nothing"
     for kind, method in handlers.items():
         hints = typing.get_type_hints(method)
-        _, message, peer = list(inspect.signature(method).parameters)
+        _, message, peer = list(signature_of(method).parameters)
         assert hints[message] is kind and hints[peer] is Peer
         answers = answer_of(kind).kinds if issubclass(kind, Request) else (type(None),)
         assert (typing.get_args(hints["return"]) or (hints["return"],)) == answers

@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl import BlockingGroup, Group, InvalidTree, Node, UserError
 from p2pfl.script.blocking import LoopThread
+from p2pfl.system.declarations import signature_of
 from tests.end_to_end.process import free_port
 
 pytestmark = pytest.mark.sockets
@@ -50,8 +51,8 @@ def test_it_has_all_of_a_group_with_the_same_arguments():
         if name == "serve":  # a server enters no `with`
             continue
         if not name.startswith("_") and inspect.isfunction(member):
-            blocking = inspect.signature(getattr(BlockingGroup, name)).parameters
-            assert blocking == inspect.signature(member).parameters
+            blocking = signature_of(getattr(BlockingGroup, name)).parameters
+            assert blocking == signature_of(member).parameters
         elif not name.startswith("_"):
             assert isinstance(getattr(BlockingGroup, name), property)
 

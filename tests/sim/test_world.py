@@ -326,7 +326,7 @@ class Leads:
             try:
                 await peer.ask(Ping("hello"))
                 self.answered.append(loop.time())
-            except (LinkError, RemoteUnready):
+            except LinkError, RemoteUnready:
                 self.lost.append(loop.time())
             await asyncio.sleep(1)
 

@@ -8,7 +8,7 @@ import tracemalloc
 import weakref
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, make_dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -17,7 +17,6 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from typing_extensions import TypeAliasType
 
 from p2pfl.errors import MessageError, RemoteProtocolError
 from p2pfl.node.node import Node
@@ -249,9 +248,8 @@ def test_an_annotation_that_cannot_travel_is_refused_at_once(wanted) -> None:
 
 
 def test_an_alias_is_resolved() -> None:
-    scalar = TypeVar("scalar")
-    alias = TypeAliasType("alias", np.ndarray[Any, np.dtype[scalar]], type_params=(scalar,))
-    assert array_type(alias[np.int8]).scalars == (np.int8,)
+    type Alias[Scalar] = np.ndarray[Any, np.dtype[Scalar]]
+    assert array_type(Alias[np.int8]).scalars == (np.int8,)
 
 
 def test_the_declared_dtype_and_dimensions_are_checked() -> None:

@@ -85,7 +85,7 @@ class Even(Message):
 
 
 class Tree(Message):
-    branches: "list[Tree]"
+    branches: list[Tree]
 
 
 class Loose(Message):

@@ -22,7 +22,7 @@ class Odd(enum.Enum):
 @dataclass(frozen=True)
 class Tree:
     label: str
-    branches: "tuple[Tree, ...]" = ()
+    branches: tuple[Tree, ...] = ()
 
 
 class Everything(Message):
@@ -93,7 +93,7 @@ def test_types_must_be_found_by_name() -> None:
         pass
 
     class Local(Message):
-        value: "Hidden"
+        value: "Hidden"  # noqa: UP037 - as with `from __future__ import annotations`
 
     with pytest.raises(MessageError, match=r"Local: .*Hidden.* define message types at the top level"):
         check_fields(Local)

@@ -524,7 +524,7 @@ def test_bounds_hold_whatever_is_begun_and_aborted(steps: list[tuple[int, int]],
         refused = sum(held.values()) + size > (2 * most if agreed else most)
         try:
             frames.feed(beginning(stream, msg_id, size))
-        except (OversizeError, LinkRefused):
+        except OversizeError, LinkRefused:
             assert refused
             return
         assert not refused

@@ -52,7 +52,7 @@ async def knock(target: Address) -> Sequence[Knock]:
     loop = asyncio.get_running_loop()
     try:
         found = await loop.getaddrinfo(target.host, target.port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: a label of the name is empty or too long
+    except OSError, UnicodeError:  # UnicodeError: a label of the name is empty or too long
         return ()
     hosts = list(dict.fromkeys(str(place[0]) for *_, place in found))[:_MOST]
     async with asyncio.TaskGroup() as group:
@@ -66,7 +66,7 @@ async def _answer(host: str, port: int) -> TcpResult:
             _, writer = await asyncio.open_connection(host, port)
     except TimeoutError:
         return TcpResult.SILENT
-    except (ConnectionRefusedError, ConnectionResetError):
+    except ConnectionRefusedError, ConnectionResetError:
         return TcpResult.REFUSED
     except OSError:
         return TcpResult.NO_ROUTE

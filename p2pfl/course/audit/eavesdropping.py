@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -34,7 +34,6 @@ from p2pfl.wire.packet import Packet
 
 __all__ = ["AUDITED", "Eavesdropper", "Glimpse"]
 
-ResultT = TypeVar("ResultT")
 
 AUDITED = tuple(name for name, entry in CATALOGUE.items() if entry.audited)
 """The algorithms whose messages begin with a whole model, or with its change."""
@@ -146,7 +145,7 @@ class _Watched(ComputeDecorator):
         super().__init__(compute)
         self._notes = notes
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         if isinstance(job, FitJob):
             self._notes.trained.add(job.round)
         return await super().run(job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -25,7 +25,6 @@ from p2pfl.wire.message import Message, Request
 
 __all__ = ["PartyAudit"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _KEY_BITS = 256  # encryption changes nothing that the parties learn, and larger keys are slow
 _KNOWN, _MOST_KNOWN = 0.2, 500  # the share of the training rows whose true values an attacker has
 _MOST_SEEN = 256  # numbers for each row, from the first rounds
@@ -48,7 +47,7 @@ class _CuriousActive(ActiveParty):
 
     views: _Views
 
-    async def ask(self, node: Node, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
+    async def ask[ReplyT: Message](self, node: Node, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
         answers = await super().ask(node, requests)
         self._note(requests.get(self.views.seat), answers.get(self.views.seat))
         return answers

@@ -5,7 +5,6 @@ The readers know no model, and prepare arrays for the built-in ones. This undoes
 
 from __future__ import annotations
 
-import inspect
 import json
 import re
 from dataclasses import dataclass, field, replace
@@ -30,6 +29,7 @@ from p2pfl.learn.model import build_module, task_of, trial_batches
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import with_channels
 from p2pfl.learn.seeded import seeded
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["AsGiven", "as_in_run", "keeps_scale", "with_numbering_note"]
 
@@ -99,7 +99,7 @@ class AsGiven:
         config = self.config
         if config.data.augment or config.data.standardise is True or config.partition.shift == "rotation":
             return False
-        return "input_shape" not in inspect.signature(load_callable("model.name", config.model.name)).parameters
+        return "input_shape" not in signature_of(load_callable("model.name", config.model.name)).parameters
 
     def _with_classes(self, dataset: Dataset, kind: DataSchema | None) -> Dataset:
         if dataset.conversions.one_hot and is_import_path(self.config.model.loss):

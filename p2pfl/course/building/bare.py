@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from dataclasses import replace
 from typing import Any
 
@@ -22,6 +21,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.model import build_module
 from p2pfl.learn.start import load_start
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["named_model", "prepare_bare"]
 
@@ -51,7 +51,7 @@ def named_model(config: Config[Any]) -> FirstModel | None:
     spec = config.model
     if not is_import_path(spec.name):
         return None
-    parameters = inspect.signature(load_callable("model.name", spec.name)).parameters
+    parameters = signature_of(load_callable("model.name", spec.name)).parameters
     if any(name in parameters and name not in spec.parameters for name in _FROM_DATA):
         return None
     module = build_module(spec, {}, config.seed)

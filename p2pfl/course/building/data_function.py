@@ -12,6 +12,7 @@ from p2pfl.data.specs import names_function
 from p2pfl.errors import ConfigError
 from p2pfl.learn.import_path import failure, load_callable, taken
 from p2pfl.learn.seeded import seeded
+from p2pfl.system.declarations import signature_of
 
 __all__ = [
     "SEAT_BITS", "OwnDataError", "called", "called_again", "described", "returned_by", "seat_parameter", "takes_seat",
@@ -45,7 +46,7 @@ def called_again(source: str, seed: int, arguments: dict[str, int]) -> Any:
 def seat_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
     """The parameter `seat` of a function, if it has one."""
     with suppress(ValueError):  # a built-in, which `taken` refuses
-        return inspect.signature(function).parameters.get("seat")
+        return signature_of(function).parameters.get("seat")
     return None
 
 

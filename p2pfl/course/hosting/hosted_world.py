@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar
 
 from p2pfl.compute.job import Compute
 from p2pfl.course.config import Config, from_mapping
@@ -31,8 +31,6 @@ from p2pfl.terminal.console import Display
 
 __all__ = ["HostedWorld"]
 
-ArgumentsP = ParamSpec("ArgumentsP")
-ResultT = TypeVar("ResultT")
 
 _HUB = 0
 _VERSIONS = 1000  # of a node's record in one life; a host takes them from its clock
@@ -41,7 +39,7 @@ _VERSIONS = 1000  # of a node's record in one life; a host takes them from its c
 class _BlockingThreads(ThreadPoolExecutor):
     """Ends each job before the loop goes on. Jobs read and write real files, and must not race for them."""
 
-    def submit(
+    def submit[**ArgumentsP, ResultT](
         self, fn: Callable[ArgumentsP, ResultT], /, *args: ArgumentsP.args, **kwargs: ArgumentsP.kwargs
     ) -> Future[ResultT]:
         job = super().submit(fn, *args, **kwargs)

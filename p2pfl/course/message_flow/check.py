@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError, MessageError
 from p2pfl.node.membership import Membership
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.messages import UpdateLate
+from p2pfl.system import declarations
 from p2pfl.wire.fields import check_fields
 from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by, wire_tag_of
 
@@ -189,7 +190,7 @@ def _is_role(value: type) -> bool:
 
 def _runs(role: type) -> bool:
     run = getattr(role, "run", None)
-    return inspect.iscoroutinefunction(run) and list(inspect.signature(run).parameters)[1:2] == ["node"]
+    return inspect.iscoroutinefunction(run) and list(declarations.signature_of(run).parameters)[1:2] == ["node"]
 
 
 def _place(kind: Kind) -> str:

@@ -104,7 +104,7 @@ def _undermining(terms: Terms) -> str:
         if terms.is_noisy:
             return ""
         return terms.inequality or ("so small batches" if terms.rows_behind() < MIN_ROWS else "")
-    except (ConfigError, msgspec.ValidationError):  # a stored course of another version
+    except ConfigError, msgspec.ValidationError:  # a stored course of another version
         return "settings that this version cannot read"
 
 

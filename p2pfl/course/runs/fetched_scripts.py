@@ -46,7 +46,7 @@ def fetched_script(folder: Path) -> FetchedScript | None:
     """The report of such a run; None for any other folder."""
     try:
         return msgspec.json.decode((folder / REPORT).read_bytes(), type=FetchedScript)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -26,7 +26,7 @@ def moment(seconds: float) -> str:
     """The local date and time, with the zone."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(seconds))
-    except (OverflowError, OSError, ValueError):  # a peer's number
+    except OverflowError, OSError, ValueError:  # a peer's number
         return "an impossible time"
 
 

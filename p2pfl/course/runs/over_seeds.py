@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import orjson
 
@@ -13,8 +13,6 @@ from p2pfl.learn.specs import CLIENT, TESTED
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["SeedMean", "kept_by", "on_test_rows", "repetitions", "without_seed"]
-
-RunT = TypeVar("RunT")
 
 
 class SeedMean(NamedTuple):
@@ -39,7 +37,7 @@ def without_seed(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in settings.items() if name != "seed"}
 
 
-def repetitions(runs: Iterable[RunT], settings_of: Callable[[RunT], Mapping[str, Any]]) -> list[list[RunT]]:
+def repetitions[RunT](runs: Iterable[RunT], settings_of: Callable[[RunT], Mapping[str, Any]]) -> list[list[RunT]]:
     """Group the runs whose settings differ at most in the seed."""
     groups: dict[bytes, list[RunT]] = {}
     for run in runs:

@@ -199,7 +199,7 @@ def read_mark(path: Path) -> RunMark | None:
             if row.pop("digest", None) == _digest(row):
                 return msgspec.convert(row, RunMark)
             log.warning("%s is damaged and is ignored", path / name)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
             log.warning("%s is ignored: %s", path / name, error)

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.course.build import Setup
 from p2pfl.course.catalogue import CATALOGUE
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from p2pfl.course.simulation.run import Outcome
 
 __all__ = ["Diverged", "note_default_data", "noted_outcome", "now_or_awaited", "sound_outcome", "with_objects"]
-
-ResultT = TypeVar("ResultT")
 
 
 class Diverged(CourseError):
@@ -93,7 +91,7 @@ def with_objects(setup: Setup, outcome: Outcome) -> Outcome:
     return replace(outcome, _modules=ModuleMaker(setup))
 
 
-def now_or_awaited(
+def now_or_awaited[ResultT](
     work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int, heading: Callable[[], str] = str
 ) -> ResultT:
     """Do the work now or, in a running event loop, when the result is awaited. `heading`: see `progress_line`."""
@@ -103,7 +101,7 @@ def now_or_awaited(
     return work(ended=ended)
 
 
-async def _on_thread(
+async def _on_thread[ResultT](
     work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int, heading: Callable[[], str]
 ) -> ResultT:
     """Simulate on a thread. `ended` is called there, and progress is shown from the event loop."""

@@ -11,13 +11,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
 from itertools import starmap
-from typing import TypeVar
 
 from p2pfl.tables.results.layout import short_number, ticks
 
 __all__ = ["COLOURS", "ChartLine", "chart", "dash_pattern", "key", "thinned"]
 
-PointT = TypeVar("PointT")
 COLOURS = 8
 _DASHES = ("", "6 3", "2 3", "8 3 2 3")
 _WIDTH, _HEIGHT = 360, 250
@@ -87,7 +85,7 @@ def _described(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
     return f"Line chart of {title} by {x_label}: {'; '.join(ends)}."
 
 
-def thinned(points: Sequence[PointT], value: Callable[[PointT], float]) -> list[PointT]:
+def thinned[PointT](points: Sequence[PointT], value: Callable[[PointT], float]) -> list[PointT]:
     """About as many points as can be seen: the ends, and the lowest and highest of each stretch, so no jump is lost."""
     if len(points) <= _MAX_POINTS:
         return [*points]

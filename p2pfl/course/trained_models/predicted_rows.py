@@ -65,7 +65,7 @@ def _rounded(values: npt.NDArray[np.float64], decimals: npt.NDArray[np.int64]) -
     with np.errstate(invalid="ignore"):  # an infinite value stays as it is
         doubtful = (np.abs(scaled - whole) > 0.499999) | (usable != decimals)
     asked = np.broadcast_to(decimals, values.shape)
-    found[doubtful] = list(map(round, values[doubtful].tolist(), asked[doubtful].tolist()))
+    found[doubtful] = list(map(round, values[doubtful].tolist(), asked[doubtful].tolist(), strict=True))
     return found
 
 

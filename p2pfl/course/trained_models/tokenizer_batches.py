@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Mapping
 from functools import cached_property
@@ -14,6 +13,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import PADDING, auto_tokenizer
 from p2pfl.errors import UserError, require
 from p2pfl.learn.models.pretrained import LanguageModel
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["TokenizerBatches", "with_tokenizer_padding"]
 
@@ -22,7 +22,7 @@ log = logging.getLogger("p2pfl.app")
 
 def with_tokenizer_padding(module: nn.Module, spec: DataSpec) -> nn.Module:
     """Add the hook `TokenizerBatches` if the examples are rows of tokens, unless the module takes a mask itself."""
-    if spec.tokenizer and "attention_mask" not in inspect.signature(module.forward).parameters:
+    if spec.tokenizer and "attention_mask" not in signature_of(module.forward).parameters:
         hook = TokenizerBatches(spec.tokenizer, has_output_per_token=spec.task == "language")
         module.register_forward_pre_hook(hook, with_kwargs=True)
     return module

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from p2pfl.course.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
 from p2pfl.rounds.common_settings import value_at
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["Variants", "read_over"]
 
@@ -57,7 +57,7 @@ def _is_float(tables: Mapping[str, Any], name: str) -> bool:
     """Whether a setting is a float in a course, or in the constructor of the user's model."""
     table, _, last = name.rpartition(".")
     if table == "model.parameters" and ":" in (model := from_mapping(tables).model.name):
-        found = inspect.signature(load_callable("model.name", model)).parameters.get(last)
+        found = signature_of(load_callable("model.name", model)).parameters.get(last)
         if found is not None and (isinstance(found.default, float) or found.annotation in (float, "float")):
             return True
     return isinstance(value_at(tables, *name.split(".")), float)

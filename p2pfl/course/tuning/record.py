@@ -71,7 +71,7 @@ def stored_search(folder: Path, config: Config[Any] | None = None) -> dict[str, 
     """
     try:
         stored = msgspec.json.decode(upgraded(folder).read("search.json"), type=dict[str, Any])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
     return stored if config is None else completed(stored, {"course": _plain(default_tables(config))})
 

@@ -104,7 +104,7 @@ def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
         with safe_open(_path(record, setup) / _OUTCOME, "pt") as file:
             vectors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - `file` cannot be iterated
             plain = json.loads(file.metadata()["plain"])
-    except (SafetensorError, OSError):  # deleted, or lost in a power cut
+    except SafetensorError, OSError:  # deleted, or lost in a power cut
         return None
     rounds = [Round(**row) for row in plain.pop("rounds")]
     params = vectors.pop("params")

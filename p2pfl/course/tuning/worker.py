@@ -169,7 +169,7 @@ class TrialWorker(WorkerProcess):
         """Wait for the next message of the process."""
         try:
             return msgspec.msgpack.decode(self.pipe.recv_bytes(), type=Answer)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.close()
             code = self._process.exitcode
             self._start()

@@ -54,7 +54,7 @@ def draws_anew(part: Any) -> bool:
         first, second = read(), read()
     except Exception:  # noqa: BLE001 - all examples were read already, and this second reading is only for a note
         return False
-    return len(first) != len(second) or not all(map(_same, first, second))
+    return len(first) != len(second) or not all(map(_same, first, second, strict=True))
 
 
 def _same(one: Any, other: Any) -> bool:

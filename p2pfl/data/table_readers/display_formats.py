@@ -71,7 +71,9 @@ def _seconds(numbers: np.typing.NDArray[np.float64], counted: str) -> np.typing.
         return numbers * _DAY
     periods = np.floor(numbers.clip(-_FAR, _FAR)).astype(np.int64)
     if counted == "weeks":  # each year of Stata has 52, and the last one is longer
-        days = (np.datetime64("1960", "Y") + periods // 52).astype("datetime64[D]") + periods % 52 * 7
+        years = np.datetime64("1960", "Y") + (periods // 52).astype("timedelta64[Y]")
+        days = years.astype("datetime64[D]") + (periods % 52).astype("timedelta64[W]")
     else:
-        days = (np.datetime64("1960-01", "M") + periods * _MONTHS[counted]).astype("datetime64[D]")
+        months = np.datetime64("1960-01", "M") + (periods * _MONTHS[counted]).astype("timedelta64[M]")
+        days = months.astype("datetime64[D]")
     return np.asarray((days.astype(np.float64) - _FROM_1960) * _DAY)

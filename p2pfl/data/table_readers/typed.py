@@ -92,7 +92,7 @@ def _inner_array(path: Path, content: bytes) -> bytes | None:
     """The array of examples in a file that is one object, as in {"data": [...]}; None if it is no such object."""
     try:
         values = [bytes(each) for each in msgspec.json.decode(content, type=dict[str, msgspec.Raw]).values()]
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
     if not any(value.startswith((b"[", b"{")) for value in values):
         return None  # a single example

@@ -54,7 +54,7 @@ class ChatTemplate:
                 return self._encode(chat, window)
             except TypeError:  # some templates add the arguments of a call to a text
                 return self._encode(chat._replace(messages=[*map(_with_written_arguments, chat.messages)]), window)
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise
         except Exception as error:  # a template may raise anything
             remedy = "change its messages, or name another model"

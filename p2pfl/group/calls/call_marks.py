@@ -61,7 +61,7 @@ def _marks_at(code: CodeType, file: str, offset: int) -> CallMarks:
         return CallMarks()
     try:
         source = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):  # as in a notebook's cell with `%time`, or after an edit of the file
+    except SyntaxError, ValueError:  # as in a notebook's cell with `%time`, or after an edit of the file
         return CallMarks()
     _, last_line, _, last_column = next(islice(code.co_positions(), offset // 2, None))  # an instruction has two bytes
     for statements, certain in _blocks(source, []):

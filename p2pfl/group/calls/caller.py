@@ -489,7 +489,7 @@ class GroupCaller(CallAdder):
                 noted = await self.steps.note(report, leader)
             else:
                 noted = await leader.ask(report)
-        except (LinkError, RemoteError):
+        except LinkError, RemoteError:
             await asyncio.sleep(_RETRY_SECONDS)
             self._report_again()
             return

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TypeVar
 
 from p2pfl.errors import InvalidTree
 from p2pfl.group.calls.call_marks import CallMarks
@@ -17,10 +16,8 @@ from p2pfl.node.peer import Peer
 
 __all__ = ["order_error", "out_of_order", "verdicts"]
 
-SiteT = TypeVar("SiteT")
 
-
-def out_of_order(callers: Mapping[SiteT, tuple[CallMarks, int | None]]) -> list[SiteT]:
+def out_of_order[SiteT](callers: Mapping[SiteT, tuple[CallMarks, int | None]]) -> list[SiteT]:
     """The callers of one unnamed call that mean another one than most. In a tie, the first caller is right.
 
     Each caller has its marks, and its `RoundCalls.unnamed_before`. That number finds what the source does not show, as

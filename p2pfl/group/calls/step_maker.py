@@ -22,7 +22,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.quorums import majority
@@ -82,7 +81,6 @@ from p2pfl.wire.tensor import schema_bytes
 
 __all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_PAUSE_SECONDS = 8.0  # between two attempts; no less, or `Retries.is_lasting` would never lead to a warning
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 
@@ -623,7 +621,7 @@ class StepMaker:
 
     # -- asking the members ------------------------------------------------------------------------------------------
 
-    async def _ask_stage(
+    async def _ask_stage[ReplyT: Message](
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
         """Send the requests of one stage of a masked sum. In a large group, the members pass long ones on."""
@@ -634,7 +632,7 @@ class StepMaker:
             # It may have withdrawn because it has nearly all the weight, for which the others have rounded.
             raise AggregationAborted("a site has withdrawn after the ranges were found")
 
-    async def _ask(
+    async def _ask[ReplyT: Message](
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> list[Exception]:
         """Send each member its request, and give each reply to `take`; see AskMembers. Returns the members' errors.

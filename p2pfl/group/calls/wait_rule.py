@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal, TypeVar
+from typing import Literal
 
 from p2pfl.node.waits.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
 
 __all__ = ["Activity", "MemberActivity", "deadlines"]
 
-MemberT = TypeVar("MemberT")
 
 Activity = Literal["calls", "works", "downloads", "enters", "catches up", "is missing", "stays out"]
 """A member `calls`, or `works` towards its call, or first `downloads` the result on which that work builds.
@@ -36,7 +35,7 @@ class MemberActivity:
     """The end of the time in which a missing member can mend its link."""
 
 
-def deadlines(
+def deadlines[MemberT](
     members: Mapping[MemberT, MemberActivity], call: str, needed: int, patience: float
 ) -> dict[MemberT, float]:
     """The time until which each member is waited for. `needed`: the callers without which there is no step."""

@@ -96,7 +96,7 @@ def _end_in(home: Path, key: str) -> KeptEnd | None:
     try:
         kept = kept_seat(place)
         outline = _outline(place, certificate.state, certificate.aggregate_hash)
-    except (JournalError, RemoteProtocolError):
+    except JournalError, RemoteProtocolError:
         return None
     if kept is None or outline.version != program_end.version:  # the member has since gone on with the run
         return None

@@ -177,7 +177,7 @@ class _Streams:
         try:
             await response.prepare(request)
             await self._send(response)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             if request.transport is not None:
                 request.transport.abort()
         finally:

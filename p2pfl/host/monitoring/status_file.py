@@ -43,7 +43,7 @@ def read_status(path: Path) -> NodeStatus | None:
     """The status in a file; None if that is missing or damaged."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=NodeStatus)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

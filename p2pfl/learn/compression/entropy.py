@@ -14,15 +14,15 @@ import math
 import zlib
 from bisect import bisect_left
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Literal, Protocol
 
-from p2pfl.errors import ConfigError, pip_install
+from p2pfl.errors import ConfigError
 
 __all__ = ["ByteCount", "Codec", "Entropy", "EntropyCoder", "codec"]
 
 Entropy = Literal["none", "zlib", "zstandard"]
 _STEPS = 128  # number of agreed lengths: padding adds at most a hundredth of the original size
-_WINDOW = 1 << 23  # bytes of memory that expanding zstandard may use: as much as its usual levels need
+_WINDOW_BITS = 23  # expanding zstandard may use 8 MB of memory: as much as its usual levels need
 
 
 class Codec(Protocol):
@@ -52,31 +52,25 @@ class _Zlib:
 
 
 class _Zstandard:
-    """The package zstandard."""
+    """Zstandard, from the standard library. Some builds of Python lack it."""
 
     def __init__(self) -> None:
         try:
-            import zstandard  # noqa: PLC0415 - optional
+            from compression import zstd  # noqa: PLC0415 - optional
         except ImportError as error:
-            raise ConfigError(
-                "entropy is 'zstandard', but its package is not installed: "
-                f"{pip_install('zstandard>=0.23')}, or set entropy to zlib"
-            ) from error
-        self._library: Any = zstandard
+            raise ConfigError("entropy is 'zstandard', but this Python was built without it; set it to zlib") from error
+        self._zstd = zstd
 
     def compress(self, data: bytes) -> bytes:
-        found: bytes = self._library.ZstdCompressor(level=3).compress(data)
-        return found
+        return self._zstd.compress(data, level=3)
 
     def expand(self, data: bytes, size: int) -> bytes:
-        """Reads a stream: in one call, the library would allocate as much memory as the bytes claim to need."""
-        press = self._library.ZstdDecompressor(max_window_size=_WINDOW)
+        press = self._zstd.ZstdDecompressor(options={self._zstd.DecompressionParameter.window_log_max: _WINDOW_BITS})
         try:
-            with press.stream_reader(data) as stream:
-                found: bytes = stream.read(size + 1)
-        except self._library.ZstdError as error:
+            found = press.decompress(data, size + 1)
+        except self._zstd.ZstdError as error:
             raise ValueError(f"the bytes received are no zstandard data: {error}") from error
-        return _just(found, size, ended=True)
+        return _just(found, size, ended=press.eof)
 
 
 def _just(found: bytes, size: int, *, ended: bool) -> bytes:
@@ -86,7 +80,7 @@ def _just(found: bytes, size: int, *, ended: bool) -> bytes:
 
 
 def codec(name: str) -> Codec | None:
-    """The codec with one of the names in Entropy; None for "none". Raises ConfigError if its package is missing."""
+    """The codec with one of the names in Entropy; None for "none". Raises ConfigError if Python lacks it."""
     return {"none": lambda: None, "zlib": _Zlib, "zstandard": _Zstandard}[name]()
 
 

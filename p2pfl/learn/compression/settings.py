@@ -43,7 +43,7 @@ class DownSpec:
     bucket: int = bounded(512, least=1)
     """The number of values that share a scale, in uniform, qsgd, codebook and sign."""
     entropy: Entropy = "none"
-    """The compressor for the encoded bytes: `none`, `zlib`, or `zstandard` (pip install zstandard)."""
+    """The compressor for the encoded bytes: `none`, `zlib`, or `zstandard`."""
 
     def __post_init__(self) -> None:
         check_bounds(self, self._table)

@@ -20,7 +20,6 @@ targets are ratings, they are the gains.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -39,6 +38,7 @@ from p2pfl.learn.import_path import load_callable, loaded_once
 from p2pfl.learn.metrics.definitions import METRICS, metrics_for
 from p2pfl.learn.specs import OF_TOKENS, PROBE, RANKING, metric_name
 from p2pfl.learn.tasks.table import task_name
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["builtin", "check_metrics", "measure", "own_metric", "ranked", "warn_left_out"]
 
@@ -63,7 +63,7 @@ def own_metric(path: str) -> Callable[..., Any]:
     function = load_callable("metrics.own", path)
     with suppress(ValueError):  # a built-in, which has no signature
         try:
-            inspect.signature(function).bind(None, None)
+            signature_of(function).bind(None, None)
         except TypeError as error:
             raise ConfigError(f"metrics.own {path!r} must accept (outputs, targets): {error}") from error
     return function

@@ -140,7 +140,7 @@ def _is_linear(layer: nn.Module) -> bool:
     with torch.random.fork_rng(devices=[]), torch.no_grad():
         try:
             found = layer(inputs)
-        except (TypeError, ValueError, IndexError, RuntimeError):  # it takes something else than vectors
+        except TypeError, ValueError, IndexError, RuntimeError:  # it takes something else than vectors
             return False
         wanted = nn.functional.linear(inputs, layer.weight, layer.bias)
     alike = isinstance(found, torch.Tensor) and (found.shape, found.dtype) == (wanted.shape, wanted.dtype)

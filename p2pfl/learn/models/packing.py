@@ -81,7 +81,7 @@ class PackingProbe:
         """Whether `position_ids` give an example the logits that it has alone, whatever comes before it."""
         try:
             one, other = (self._logits_of(each, position_ids=places_of(each))[:, 4:] for each in self._batches)
-        except (TypeError, ValueError, IndexError, RuntimeError):  # the model does not take these ids
+        except TypeError, ValueError, IndexError, RuntimeError:  # the model does not take these ids
             return False
         return _close(one, other.flip(0), _SAME) and _close(one, self._alone, self._rounding)
 

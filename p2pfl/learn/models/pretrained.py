@@ -6,7 +6,6 @@ by data/tokens.py. Parameters have the names under which the package `peft` save
 
 from __future__ import annotations
 
-import inspect
 import math
 import shutil
 import sys
@@ -31,6 +30,7 @@ from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
 from p2pfl.learn.models.text_parts import has_position_table, longest_input, text_body, text_settings
 from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
+from p2pfl.system.declarations import signature_of
 
 __all__ = [
     "ImageClassifier",
@@ -192,7 +192,7 @@ class LanguageModel(_Pretrained):
         model = _load("AutoModelForCausalLM", pretrained, adapters.base)
         super().__init__(model, adapters)
         nested = text_settings(model) is not model.config
-        self._marks_text = nested and "token_type_ids" in inspect.signature(model.forward).parameters
+        self._marks_text = nested and "token_type_ids" in signature_of(model.forward).parameters
         if not has_position_table(model):
             self.longest = math.inf
         self.packs = self._probed(torch.float32 if adapters.base == "float32" else torch.bfloat16)

@@ -15,6 +15,7 @@ from p2pfl.data.stores.fields import MASK
 from p2pfl.errors import ConfigError, needs_package
 from p2pfl.modules.autocast import AutocastForward
 from p2pfl.modules.names import bare
+from p2pfl.system.declarations import signature_of
 
 __all__ = ["WatchedFields", "call", "parameters_of", "refuse_unused"]
 
@@ -33,7 +34,7 @@ class WatchedFields(dict[str, Any]):
         return super().__getitem__(name)
 
     def get(self, name: str, default: Any = None) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+        return self[name] if name in self else default
 
     def __getattribute__(self, name: str) -> Any:
         if name in ("items", "values", "keys", "pop", "copy"):
@@ -53,7 +54,7 @@ class _Parameters(NamedTuple):
 
 @lru_cache(maxsize=64)
 def _signature(function: Callable[..., Any], bound: bool) -> _Parameters:
-    found = list(inspect.signature(function).parameters.values())[bound:]
+    found = list(signature_of(function).parameters.values())[bound:]
     kinds = {each.kind for each in found}
     names = tuple(each.name for each in found if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD))
     return _Parameters(names, inspect.Parameter.VAR_POSITIONAL in kinds, inspect.Parameter.VAR_KEYWORD in kinds)

@@ -218,7 +218,7 @@ class Accelerator:
             return share - backend.current_allocated_memory(), share
         try:
             free, total = backend.mem_get_info(self.device)
-        except (AttributeError, RuntimeError):  # some of Intel's GPUs cannot be asked
+        except AttributeError, RuntimeError:  # some of Intel's GPUs cannot be asked
             return None
         share, used = int(self._fraction * total), backend.memory_allocated(self.device)
         # The driver counts the memory that torch keeps for reuse as taken.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -15,7 +14,6 @@ from p2pfl.learn.specs import TrainSpec
 
 __all__ = ["GATHER", "Work", "batches", "orders", "repeated", "step_rows"]
 
-ItemT = TypeVar("ItemT")
 
 # Examples that are copied at once before they are cut into batches: one copy for each small batch would cost more.
 GATHER = 256
@@ -95,7 +93,7 @@ def step_rows(shard: Shard, spec: TrainSpec, seed: int, least: int = 1) -> Itera
         yield from ((some, next(seeds)) for some in (*torch.split(rows, work.size), last) if len(some))
 
 
-def repeated(items: Iterable[ItemT], times: int) -> Iterator[ItemT]:
+def repeated[ItemT](items: Iterable[ItemT], times: int) -> Iterator[ItemT]:
     """Each item `times` times in a row.
 
     >>> [*repeated("ab", 2)]

@@ -122,7 +122,7 @@ def _traced(original: nn.Module, example: tuple[int, ...]) -> LinearChain | str:
         with ModuleState(traced).kept(0), torch.enable_grad():
             with _OnlySymbols():
                 end = traced(_Symbol(trace, 0))
-            if not all(map(_unchanged, before, _held(traced))):
+            if not all(map(_unchanged, before, _held(traced), strict=True)):
                 raise _NoChain("its forward changes what the module holds")
             found = trace.chain(end)
             if not _agrees(found, original):

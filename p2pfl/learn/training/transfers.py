@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,8 +16,6 @@ from torch import Tensor
 from p2pfl.learn.memory import duplicate
 
 __all__ = ["copy_on", "deferred", "upload"]
-
-ResultT = TypeVar("ResultT")
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
@@ -36,7 +34,7 @@ def copy_on(vector: Tensor, device: torch.device) -> Tensor:
     return duplicate(vector) if vector.device == device else upload(vector, device)
 
 
-def deferred(fetch: Callable[[], ResultT], device: torch.device) -> Callable[[], ResultT]:
+def deferred[ResultT](fetch: Callable[[], ResultT], device: torch.device) -> Callable[[], ResultT]:
     """Let `fetch`, which copies results to the host, wait for the device's work so far, not for later work."""
     if (stream := _copy_stream(device)) is None:
         return fetch

@@ -108,7 +108,7 @@ class _Watch:
         try:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             rtt, unsent, least_rtt, receiver_full = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):  # an old kernel, or a sandbox
+        except OSError, struct.error:  # an old kernel, or a sandbox
             return
         has_room = rtt < _QUEUED * least_rtt and receiver_full == self._receiver_full
         self._receiver_full = receiver_full

@@ -60,6 +60,6 @@ def network_ip(label: str) -> Address | None:
     try:
         told = heard_address(label, tls=False, near=True)
         host = str(ipaddress.ip_address(told.host))
-    except (PeerUnreachable, ValueError):
+    except PeerUnreachable, ValueError:
         return None
     return Address(host, told.port) if told.port and "%" not in host and not is_loopback(host) else None

@@ -209,7 +209,7 @@ def _personal(packed: bytes) -> Invitation:
         voucher = Voucher(Identity(seed).peer_id, inviter, name, expires, signed)
         personal = Personal(voucher, seed, _encoded(shared), _encoded(author), tuple(also), leads)
         return Invitation(address, inviter, HandshakeKeys(first, second), network, personal)
-    except (ValueError, msgspec.DecodeError, IdentityError, ImpossibleValue):
+    except ValueError, msgspec.DecodeError, IdentityError, ImpossibleValue:
         raise ConfigError(f"the invitation is damaged; {_MEND}") from None
 
 

@@ -124,7 +124,7 @@ class Admission:
         try:
             told = msgspec.json.decode(text, type=tuple[str, str, str, int, str, str, str])
             return cls(Voucher(*told[:5]), holder, *told[5:])
-        except (msgspec.DecodeError, ImpossibleValue):
+        except msgspec.DecodeError, ImpossibleValue:
             return None
 
     @property

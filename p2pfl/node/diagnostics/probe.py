@@ -168,7 +168,7 @@ class Probed:
         try:
             async with asyncio.timeout(_DIAL_SECONDS):
                 await transport.dial_back(link, request.port)
-        except (LinkError, TimeoutError):
+        except LinkError, TimeoutError:
             return DialledBack("unreached")
         return DialledBack("reached")
 

@@ -18,11 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 __all__ = ["Handling", "begin", "beyond", "patiently", "work_for_nobody"]
-
-ResultT = TypeVar("ResultT")
 
 
 class _Owner(Protocol):
@@ -95,7 +93,7 @@ def beyond() -> int:
     return 0 if handling is None or handling.ended else handling.beyond + 1
 
 
-async def patiently(awaited: Awaitable[ResultT]) -> ResultT:
+async def patiently[ResultT](awaited: Awaitable[ResultT]) -> ResultT:
     """Wait for another node. If the caller is a handler, the next message may start meanwhile."""
     handling = _current.get()
     if handling is None:

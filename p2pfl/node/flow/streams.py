@@ -164,7 +164,7 @@ class OutgoingStream:
         self._task: asyncio.Task[Any] | None = None
         self._stopping = False
 
-    async def send_all(self, parts: AsyncGenerator[Message, None], kinds: tuple[type[Message], ...]) -> str | None:
+    async def send_all(self, parts: AsyncGenerator[Message], kinds: tuple[type[Message], ...]) -> str | None:
         """Send all parts until the generator ends, the node stops, or the link is lost. Gives the reason if it was
         lost.
 

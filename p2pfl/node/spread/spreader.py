@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from p2pfl.errors import MessageError, RemoteProtocolError, RequestOutdated
 from p2pfl.node.flow.handling import patiently
@@ -43,7 +43,6 @@ __all__ = ["SPREAD_FROM_BYTES", "SPREAD_FROM_RECEIVERS", "Spreader", "SpreadingG
 
 log = logging.getLogger(__name__)
 
-MessageT = TypeVar("MessageT", bound=Message)
 SPREAD_FROM_RECEIVERS = 24
 """Fewer members get each request directly. Spreading adds ten hops to a masked round, or 0.5 s at a latency of 50 ms.
 The leader's copies for 23 members take about as long at 10 Mbit/s, and less on any faster link.
@@ -214,7 +213,7 @@ class Spreader:
 
     # -- a member ----------------------------------------------------------------------------------------------------
 
-    async def gather(
+    async def gather[MessageT: Message](
         self, kind: type[MessageT], notice: SpreadNotice, leader: Peer, guess: MessageT | None = None
     ) -> MessageT:
         """The request that a member's notice stands for. `guess`: it is taken if it has the hash. Raises a P2pflError.

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 __all__ = ["outlast_cancellations"]
 
-ResultT = TypeVar("ResultT")
 
-
-async def outlast_cancellations(task: asyncio.Task[ResultT], hurry: Callable[[], object]) -> ResultT:
+async def outlast_cancellations[ResultT](task: asyncio.Task[ResultT], hurry: Callable[[], object]) -> ResultT:
     """Await a task. The caller's first cancellation calls `hurry`, and is raised once the task has ended.
 
     `asyncio.shield` would return at once, and leave the task behind. And a cancel scope of anyio cancels each further

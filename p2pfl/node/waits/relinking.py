@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from p2pfl.errors import LinkSilent, P2pflError
 from p2pfl.node.connection import LINK_LOST
@@ -16,7 +16,6 @@ from p2pfl.wire.message import Message, Request
 
 __all__ = ["LastingAnswer", "RelinkedReplies", "ask_across_links", "await_relinks", "relink_due"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _RELINK_SECONDS = 2.0  # from the loss of a link; so a peer that has died is waited for only once
 
 
@@ -25,7 +24,7 @@ def relink_due(peer: Peer) -> float:
     return 0.0 if peer.lost_at is None else peer.lost_at + _RELINK_SECONDS
 
 
-class RelinkedReplies(Replies[ReplyT]):
+class RelinkedReplies[ReplyT: Message](Replies[ReplyT]):
     """Asks a peer again if its link breaks. One whose link ends in silence has used up its time."""
 
     def __init__(self, node: Node, requests: Mapping[Peer, Request[ReplyT]]) -> None:
@@ -40,7 +39,7 @@ class RelinkedReplies(Replies[ReplyT]):
         return peer.connected or not isinstance(error, LinkSilent)
 
 
-async def ask_across_links(peer: Peer, request: Request[ReplyT]) -> ReplyT:
+async def ask_across_links[ReplyT: Message](peer: Peer, request: Request[ReplyT]) -> ReplyT:
     """`Peer.ask`, with the patience of RelinkedReplies."""
     async with RelinkedReplies(peer.node, {peer: request}) as replies:
         async for _, reply in replies:
@@ -59,7 +58,7 @@ async def _await_relink(node: Node, peer: Peer) -> None:
         await wait_while(node, lambda: not peer.connected, seconds)
 
 
-class LastingAnswer(Generic[ReplyT]):
+class LastingAnswer[ReplyT: Message]:
     """A handler's work on one request. If the link breaks, it goes on, and answers the repeated request."""
 
     def __init__(self) -> None:

@@ -7,7 +7,6 @@ import math
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import TypeVar
 
 from p2pfl.errors import LinkSilent
 from p2pfl.node.node import Node
@@ -20,7 +19,6 @@ from p2pfl.wire.message import Message
 
 __all__ = ["StragglerWatch"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _SLOW_MARGIN = 2  # over the time in which half have answered
 _SLOW_LEAST_SECONDS = 2.0
 _MAX_SLOW = 8  # peers that are named at once
@@ -115,7 +113,9 @@ class StragglerWatch:
                 self._judge(peer, is_needed=is_needed)
 
     @asynccontextmanager
-    async def over(self, asking: Asking[ReplyT], limit: asyncio.Timeout) -> AsyncIterator[Replies[ReplyT]]:
+    async def over[ReplyT: Message](
+        self, asking: Asking[ReplyT], limit: asyncio.Timeout
+    ) -> AsyncIterator[Replies[ReplyT]]:
         """Send the requests, and let the timeout expire once the wait for their answers is over.
 
         Peers that are given up without a link are then in `asking.failed`, and late ones in `asking.waiting`.
@@ -162,7 +162,7 @@ class StragglerWatch:
         self._has_own_answer = True
         self.answered(own)
 
-    def waiting(self, asking: Asking[ReplyT]) -> Collection[Peer]:
+    def waiting[ReplyT: Message](self, asking: Asking[ReplyT]) -> Collection[Peer]:
         """The peers that have neither answered nor failed, with this node if its own part has not ended."""
         return asking.waiting if self._own is None else {*asking.waiting, self._own}
 

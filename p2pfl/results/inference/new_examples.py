@@ -248,7 +248,7 @@ def unlabelled_examples(source: str, trained: TrainedModel) -> Dataset:
         return Dataset(source, x if kind.codes else x.float(), rows, (), rows[:0], rows)
     require(found.keys() == {each.name for each in kind.fields}, other)
     store = Fields({each.name: _like(each, found[each.name]) for each in kind.fields})
-    require(all(map(FieldKind.suits, store.fields, kind.fields)), other)
+    require(all(map(FieldKind.suits, store.fields, kind.fields, strict=True)), other)
     return Dataset(source, rows, rows, (), rows[:0], rows, store=store)
 
 

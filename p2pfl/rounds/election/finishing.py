@@ -25,7 +25,6 @@ from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
 from p2pfl.rounds.secure.session import SecAggContext
-from p2pfl.rounds.server.client_stages import ReplyT
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
@@ -117,7 +116,7 @@ class PeerMasks(MaskedAggregation):
         examples = round(mean.weight) if secrecy.terms.most_examples else 0
         return Collected(torch.from_numpy(mean.vector), step.count, examples, mean.loss)
 
-    async def _ask(
+    async def _ask[ReplyT: Message](
         self,
         node: Node,
         round: int,

@@ -32,7 +32,7 @@ __all__ = ["SlicedMasks", "SlicedMean", "mean_of_slices"]
 def mean_of_slices(parts: list[Vector], addends: list[Addend]) -> Vector:
     """The weighted mean of floats, with the bits that a server would get."""
     vectors = (from_buffer(part.data.cast("B"), len(part)) for part in parts)
-    return mean_of(map(SingleUpdate, vectors, (each.weight for each in addends))).numpy()
+    return mean_of(map(SingleUpdate, vectors, (each.weight for each in addends), strict=True)).numpy()
 
 
 class _HashCollector(UpdateCollector):

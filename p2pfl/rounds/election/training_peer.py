@@ -255,7 +255,7 @@ class TrainingPeer:
         """See replica.Keeper."""
         try:
             fits = self._leader(state).params.shape == self.common.shape
-        except (AssertionError, KeyError, RuntimeError, TypeError, ValueError, JournalError):
+        except AssertionError, KeyError, RuntimeError, TypeError, ValueError, JournalError:
             fits = False
         if not fits:
             raise RemoteProtocolError("received a state that the server of this course cannot have")

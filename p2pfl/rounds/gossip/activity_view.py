@@ -79,7 +79,7 @@ class ActivityView:
             raise RemoteProtocolError(
                 f"received a view that does not match {len(self._rounds)} seats and {most + 1} rounds"
             )
-        self._rounds = [*map(max, self._rounds, other.rounds)]
+        self._rounds = [*map(max, self._rounds, other.rounds, strict=True)]
         self._presence[teller] = max(self._presence[teller], other.presence[teller])
         heard, known = other.presence[self._own], self._presence[self._own]
         # the limit leaves room to join and leave, even after a wrong value

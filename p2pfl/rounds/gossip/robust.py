@@ -14,7 +14,6 @@ rules that use distances measure from the node's own model, and leave out or cli
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from inspect import signature
 
 import torch
 from torch import Tensor
@@ -34,6 +33,7 @@ from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.seeds import seed_of
+from p2pfl.system.declarations import signature_of
 from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["ModelScreen", "RobustMixer", "check_robust_gossip"]
@@ -108,7 +108,7 @@ class ModelScreen:
         distances = Updates(list(known.values()), centre).products().diagonal().sqrt()
         weights = _by_distance(spec, round / self._settings.rounds, own, distances, torch.ones_like(distances))
         # A rule that takes the mixing weights scales them. The others only choose neighbours.
-        scales = spec.by_distance and "shares" in signature(function_of(spec.rule)).parameters
+        scales = spec.by_distance and "shares" in signature_of(function_of(spec.rule)).parameters
         shares = weights if scales else (weights > 0).double()
         return dict(zip(known, shares.tolist(), strict=True))
 

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -58,7 +58,6 @@ _SLACK = 3  # rounds by which a witness may be behind, since it rests after its 
 _MINORITY_STRETCH = 2.0  # a minority's rounds take so many times as long, since the majority has stalls to make up for
 _ANY_ROUND = -64  # so far behind that the answer contains the model
 _UNANSWERED = (LinkError, RemoteError, RemoteProtocolError, TimeoutError)
-AnswerT = TypeVar("AnswerT", bound="Answer")
 Trained = tuple[Tensor, float | None]
 """A model, and its training loss."""
 
@@ -295,7 +294,9 @@ class Sampled(Gossiping, ABC):
         metrics = await self._settings.measure(self._learner, params, round, None, distance)
         return {**metrics, "train_loss": fmean(losses)} if losses else metrics
 
-    async def _answer(self, node: Node, seat: int, request: Request[AnswerT], seconds: float) -> AnswerT | None:
+    async def _answer[AnswerT: Answer](
+        self, node: Node, seat: int, request: Request[AnswerT], seconds: float
+    ) -> AnswerT | None:
         """Send a request and merge the view in the answer. None if there is no answer."""
         peer = node.at(seat)
         if peer is not None:

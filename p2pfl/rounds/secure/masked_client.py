@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -49,9 +48,6 @@ __all__ = ["PledgedTrainer", "SecretTrainer"]
 _MEETING_SECONDS = 5.0  # for links to the members of a list; bounded, since a listed peer may never come
 
 
-ClientT = TypeVar("ClientT", bound=ListedClient)
-
-
 async def _difference_hash(trained: Tensor, base: Tensor) -> str:
     """The `model_hash` of an update less its base, which names it in the pledges."""
     return await on_thread_if(len(trained) >= LARGE, chunks_hash, changes_of(trained.numpy(), base.numpy()))
@@ -61,7 +57,7 @@ def _has_changes(trained: Tensor, base: Tensor) -> bool:
     return any(chunk.any() for chunk in changes_of(trained.numpy(), base.numpy()))
 
 
-class PledgedTrainer(Trainer, SumMember[ClientT]):
+class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
     """A client that sends the server nothing but its part of a masked sum.
 
     The basis of an update is the model that it was trained from; see sums/masked/pledges.py. So after a sum that was

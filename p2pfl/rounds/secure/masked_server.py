@@ -16,7 +16,6 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, TypeVar
 
 import torch
 
@@ -35,7 +34,6 @@ from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext, script_basis
 from p2pfl.rounds.server.aggregation import Aggregation
-from p2pfl.rounds.server.client_stages import ReplyT
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohorts import Cohort, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
@@ -52,7 +50,7 @@ from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, plan
 from p2pfl.system.offload import offload
 from p2pfl.text import some
-from p2pfl.wire.message import Request
+from p2pfl.wire.message import Message, Request
 
 __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
 
@@ -62,8 +60,7 @@ _HAS_REVEALED = "it has already helped to reveal a sum from this model"
 _IGNORES_MODEL = "its update equals one that it has sent from another model"
 _SHIFTS_IN_VAIN = 12  # attempts in a row; rounding alone can make an update differ, but then it soon does
 _PATIENT_RETRIES = 3  # as among peers; a site that dies in every attempt must not hold up the others for ever
-_Take = Callable[[Peer, ReplyT], Awaitable[None]]
-AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
+type _Take[AnswerT] = Callable[[Peer, AnswerT], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +76,7 @@ class ModelShifted(Event):
         )
 
 
-class SecureAggregation(Aggregation, Generic[AggregatorT]):
+class SecureAggregation[AggregatorT: ListKeeper](Aggregation):
     """The leader sees the updates only as a sum, in any kind of session.
 
     A client rejects a model once it has helped to reveal a sum from it. Such a sum can be lost, because the server
@@ -289,7 +286,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """The clients of a cohort. The server itself is a peer that is never linked."""
         return [*cohort.peers, Peer(node, node.id)] if cohort.own else list(cohort.peers)
 
-    async def _ask(
+    async def _ask[ReplyT: Message](
         self, node: Node, round: int, requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT], enough: int = 0
     ) -> None:
         """Run a stage of a session, until there are `enough` answers; see AskMembers.
@@ -324,7 +321,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             asking, state.node, state.round, lambda peer, keys, _: admit(peer, keys), enough, first
         )
 
-    async def _ask_own(self, round: int, own: Peer, request: Request[ReplyT], take: _Take[ReplyT]) -> int:
+    async def _ask_own[ReplyT: Message](
+        self, round: int, own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
+    ) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
         member = self._clients.own
         assert isinstance(member, PledgedTrainer), "the server is in the cohort but does not train"

@@ -12,12 +12,11 @@ from p2pfl.rounds.messages import Evaluate, Rating
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, EvaluateHidden
 from p2pfl.rounds.secure.scores import mean_rating
-from p2pfl.rounds.server.client_stages import ReplyT
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.sums.protocols.exact import SignedKey
 from p2pfl.sums.thresholds import FEWEST_MASKED
-from p2pfl.wire.message import Request
+from p2pfl.wire.message import Message, Request
 
 __all__ = ["MaskedScores", "MetricsMissing"]
 
@@ -65,7 +64,9 @@ class MaskedScores:
             raise AggregationAborted(f"only {len(summands)} of the {len(members)} clients in their sum have answered")
         return mean_rating(summands.values(), self._clients.learner.metrics.names)
 
-    async def _ask(self, node: Node, cohort: Cohort, request: Request[ReplyT], round: int) -> dict[str, ReplyT]:
+    async def _ask[ReplyT: Message](
+        self, node: Node, cohort: Cohort, request: Request[ReplyT], round: int
+    ) -> dict[str, ReplyT]:
         """The answers by peer id, including that of the server's own client."""
         answers = await self._clients.answers(node, cohort, request, round)
         if cohort.own and isinstance(member := self._clients.own, PledgedTrainer):

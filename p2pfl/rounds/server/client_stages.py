@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.node.events import UpdateMissing
@@ -29,8 +29,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["LATE", "ClientStages"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
-RequestT = TypeVar("RequestT", bound=Request[Any])
 LATE = "no answer before the deadline"
 
 
@@ -43,7 +41,7 @@ class ClientStages(ClientOutcomes):
     """A model that all clients can derive themselves, and the name that is sent in its place."""
     _own_work: asyncio.Task[Any] | None = None  # see `own_answer`
 
-    async def asking(self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+    async def asking[ReplyT: Message](self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
         """The requests to a cohort, not yet sent."""
         if cohort.calls is not None:
             return cohort.calls.ask_all(request)
@@ -52,7 +50,7 @@ class ClientStages(ClientOutcomes):
             return await self.asking_sites(cohort, request)
         return await self._addressed(node, cohort.peers, request, self.patience(node))
 
-    async def asking_sites(self, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+    async def asking_sites[ReplyT: Message](self, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
         """The requests to train for the sites of a script, not yet sent."""
         assert self.sites is not None, "only a script's course has sites"
         seats = sorted([*map(seat_of, cohort.peers), *cohort.absent])
@@ -66,11 +64,11 @@ class ClientStages(ClientOutcomes):
 
         return SiteReplies(self.sites, requests, is_busy, lambda seat: self.to_seat(seat, request))
 
-    def to_each(self, peers: Iterable[Peer], request: RequestT) -> dict[Peer, RequestT]:
+    def to_each[RequestT: Request[Any]](self, peers: Iterable[Peer], request: RequestT) -> dict[Peer, RequestT]:
         """A request with the field `counted`, such as Train, as each of these clients gets it."""
         return {peer: self.to_seat(seat_of(peer), request) for peer in peers}
 
-    def to_seat(self, seat: int, request: RequestT) -> RequestT:
+    def to_seat[RequestT: Request[Any]](self, seat: int, request: RequestT) -> RequestT:
         """A request with the field `counted`, as one client gets it."""
         if self.contributors is None:
             return request
@@ -84,7 +82,7 @@ class ClientStages(ClientOutcomes):
         known, name = self.known_model
         return name if known is model else model
 
-    async def _addressed(
+    async def _addressed[ReplyT: Message](
         self, node: Node, peers: Iterable[Peer], request: Request[ReplyT], rejoin_seconds: float
     ) -> Asking[ReplyT]:
         """The requests to these peers, each with the fields that are meant for its seat."""
@@ -97,7 +95,7 @@ class ClientStages(ClientOutcomes):
         own = await self.address(request, sorted(seats.values()))
         return Replies(node, {peer: own[seat] for peer, seat in seats.items()}, rejoin_seconds)
 
-    async def gather(
+    async def gather[ReplyT: Message](
         self,
         asking: Asking[ReplyT],
         node: Node,
@@ -163,13 +161,15 @@ class ClientStages(ClientOutcomes):
         _shorten(limit, self.rules.grace_seconds)
         return True
 
-    def _report_failed(self, node: Node, round: int, asking: Asking[ReplyT], began: float) -> None:
+    def _report_failed[ReplyT: Message](self, node: Node, round: int, asking: Asking[ReplyT], began: float) -> None:
         """Record the clients whose requests have failed. `began`: the start of the stage, on the event loop's clock."""
         clock = asyncio.get_running_loop().time
         for peer, failure in asking.failed.items():
             self.missed(node, round, peer, failure, clock() - began)
 
-    async def answers(self, node: Node, clients: Cohort, request: Request[ReplyT], round: int) -> dict[Peer, ReplyT]:
+    async def answers[ReplyT: Message](
+        self, node: Node, clients: Cohort, request: Request[ReplyT], round: int
+    ) -> dict[Peer, ReplyT]:
         """The answers in an evaluation that arrive before the deadline. All others are reported as missing."""
         asking = await self.asking(node, clients, request)
         found: dict[Peer, ReplyT] = {}
@@ -187,7 +187,7 @@ class ClientStages(ClientOutcomes):
         return found
 
     @asynccontextmanager
-    async def _stage(
+    async def _stage[ReplyT: Message](
         self, node: Node, watch: StragglerWatch, asking: Asking[ReplyT], limit: asyncio.Timeout
     ) -> AsyncIterator[Replies[ReplyT]]:
         """`watch.over`. A client that it gives up keeps its request if it answers pings, and else loses its link."""
@@ -214,7 +214,7 @@ class ClientStages(ClientOutcomes):
             else:
                 self.sampler.note(seat_of(peer), ClientRecord(seconds, round=round))
 
-    async def own_answer(self, node: Node, work: Coroutine[Any, Any, ReplyT]) -> ReplyT:
+    async def own_answer[ReplyT: Message](self, node: Node, work: Coroutine[Any, Any, ReplyT]) -> ReplyT:
         """Run the server's own client within `first` of `gather`. If it is given up, it works on like any other."""
         self._own_work = node.spawn(work)
         return await asyncio.shield(self._own_work)
@@ -246,7 +246,7 @@ class ClientStages(ClientOutcomes):
         """The deadline of a stage in seconds, or None if the course has none."""
         return self.rules.deadline_seconds or None
 
-    def _watch(
+    def _watch[ReplyT: Message](
         self, node: Node, round: int, asking: Asking[ReplyT], wanted: float = math.inf, *, asks_itself: bool = False
     ) -> StragglerWatch:
         """Ends the wait for the last answers, unless the course has a deadline of its own."""

@@ -85,7 +85,7 @@ class UpdateCollector:
         """
         try:
             await self._take(peer, update, round, rank, discount)
-        except (RemoteProtocolError, ValueError):
+        except RemoteProtocolError, ValueError:
             self.reducer.refused += 1
             if rank is None and peer is not None:
                 self.reducer.give_up(seat_of(peer))

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Self, TypeVar
+from typing import Self
 
 from p2pfl.errors import LinkClosed, LinkError, P2pflError, RemoteUnready
 from p2pfl.node.connection import Connection
@@ -24,8 +24,6 @@ from p2pfl.rounds.steering import Steering
 from p2pfl.wire.message import Message, Request, replies_to
 
 __all__ = ["ScriptSites", "SiteReplies"]
-
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 
 class ScriptSites:
@@ -130,7 +128,7 @@ class ScriptSites:
             self.trained.add(seat)
 
 
-class SiteReplies(Replies[ReplyT]):
+class SiteReplies[ReplyT: Message](Replies[ReplyT]):
     """Requests by seat. A site that is away, or is lost before it answers, gets its request as soon as it is back.
 
     The loop ends when all linked sites have answered, and the grace periods of the others are over. Until then, a site

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from functools import cache
-from inspect import get_annotations
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from p2pfl.aggregators.spec import RobustSpec
@@ -18,6 +17,7 @@ from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS, OptimizerName, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.stopping import Better, Goal
+from p2pfl.system.declarations import annotated_names
 
 if TYPE_CHECKING:
     from p2pfl.topology.graph import Topology
@@ -261,4 +261,4 @@ class FedAvgSettings:
 
 @cache
 def _declarers(settings: type) -> dict[str, type]:
-    return {name: base for base in reversed(settings.__mro__) for name in get_annotations(base)}
+    return {name: base for base in reversed(settings.__mro__) for name in annotated_names(base)}

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from p2pfl.privacy.record_budget import RecordBudget
 
 __all__ = ["GroupNoise", "NoiseSite", "NoiseWarning"]
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +146,7 @@ class GroupNoise:
             if is_changed:
                 self._keep_epsilon()
 
-    async def _guarded(self, work: Callable[[], ResultT], *, blocks: bool = False) -> ResultT:
+    async def _guarded[ResultT](self, work: Callable[[], ResultT], *, blocks: bool = False) -> ResultT:
         noise = self._guard.noise
         is_charging = noise is not None and noise.budget.has_uncharged
         try:

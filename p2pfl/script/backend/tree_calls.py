@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from p2pfl.errors import (
     InvalidTree,
@@ -18,11 +18,10 @@ from p2pfl.system.offload import offload
 
 __all__ = ["SECOND_CALL", "ReadOnce", "TreeCall", "copy_tree", "read_at_once"]
 
-TreeT = TypeVar("TreeT")
 SECOND_CALL = "another call of this group is under way; await it first, or put both pytrees into one dict"
 
 
-class TreeCall(NamedTuple, Generic[TreeT]):
+class TreeCall[TreeT](NamedTuple):
     """A program's call of `start_from`, `average` or `sum`."""
 
     operation: Operation
@@ -41,7 +40,7 @@ class TreeCall(NamedTuple, Generic[TreeT]):
         return await self.has_changed_model()
 
 
-class ReadOnce(Generic[TreeT]):
+class ReadOnce[TreeT]:
     """Hands a copy of a tree to one call and lets go of it, so that the call can free its memory."""
 
     def __init__(self, flat: FlatTree[TreeT]) -> None:
@@ -53,7 +52,7 @@ class ReadOnce(Generic[TreeT]):
         return flat
 
 
-async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
+async def copy_tree[TreeT](read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
     """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
     flat = read()  # before the first wait, after which the program may change the tree
     addend = TreeAddend(flat.lent or flat.content, weight)
@@ -62,7 +61,7 @@ async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple
     return flat.without_content(), addend
 
 
-def read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
+def read_at_once[TreeT](read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
     """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
     with suppress(InvalidTree):
         return ReadOnce(read())

@@ -103,7 +103,7 @@ class ChangeWatch:
         if present.layout.leaves != form.layout.leaves:
             return [_WHOLE]
         loaded = (entries for _, entries in form.layout.views(content))
-        changed = {at for at, is_same in enumerate(map(_has_bytes, leaves, loaded)) if not is_same}
+        changed = {at for at, is_same in enumerate(map(_has_bytes, leaves, loaded, strict=True)) if not is_same}
         if not changed:
             self._found = content, tree
             return []

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import RoundsAbandoned, UserError
 from p2pfl.script.backend.tree_calls import TreeCall
@@ -16,7 +16,6 @@ from p2pfl.sums.trees.flat import FlatTree
 __all__ = ["LastLoop"]
 
 log = logging.getLogger("p2pfl.events")
-TreeT = TypeVar("TreeT")
 
 
 class LastLoop:
@@ -32,7 +31,9 @@ class LastLoop:
             self._rounds.tell_of_dropped()
         self._rounds = rounds
 
-    def watching(self, asked: TreeCall[TreeT], read: Callable[[], FlatTree[Any]] | None = None) -> TreeCall[TreeT]:
+    def watching[TreeT](
+        self, asked: TreeCall[TreeT], read: Callable[[], FlatTree[Any]] | None = None
+    ) -> TreeCall[TreeT]:
         """The same call, with the weight that this loop allows. It can ask whether the script has changed the model.
 
         `read`: gives the call's tree, if this process does not have all of it.

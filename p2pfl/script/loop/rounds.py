@@ -16,7 +16,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from p2pfl.errors import UserError
 from p2pfl.group.calls.results import LoopTerms, StepResult
@@ -55,7 +55,6 @@ from p2pfl.sums.trees.layout import TreeBytes
 
 __all__ = ["GroupRound", "GroupRounds"]
 
-ModelT = TypeVar("ModelT")
 
 _FRAGMENTS_DROPPED = (
     "this loop with overlap was left early, so parts of the model lack up to four rounds of training; to stop early "
@@ -63,7 +62,7 @@ _FRAGMENTS_DROPPED = (
 )
 
 
-class GroupRound(Generic[ModelT]):
+class GroupRound[ModelT]:
     """One round of a member. Train the model, and then call `average`."""
 
     def __init__(self, rounds: GroupRounds[ModelT], number: int) -> None:
@@ -101,7 +100,7 @@ class GroupRound(Generic[ModelT]):
         return f"<Round {self.number}>"
 
 
-class GroupRounds(Generic[ModelT]):
+class GroupRounds[ModelT]:
     """The rounds of one model, for `async for`. When the loop ends, it is the last global model."""
 
     def __init__(
@@ -564,7 +563,7 @@ class GroupRounds(Generic[ModelT]):
         return self._taken.rounds
 
 
-class _Iterator(Generic[ModelT]):
+class _Iterator[ModelT]:
     """The iterator of a loop. Only the `async for` statement holds it, so its end shows that the script has left."""
 
     def __init__(self, rounds: GroupRounds[ModelT], task: LoopTask) -> None:

@@ -7,7 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from p2pfl.modules.optimizer_state import OptimizerState
 
 __all__ = ["ScriptState"]
-
-ResultT = TypeVar("ResultT")
 
 
 class _OpenRound(NamedTuple):
@@ -229,7 +227,7 @@ class ScriptState:
             )
         return bool(name)
 
-    async def _in_thread(self, work: Callable[[], ResultT]) -> ResultT:
+    async def _in_thread[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
         try:
             return await asyncio.to_thread(work)
         finally:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
 from p2pfl.errors import UserError, require
@@ -40,7 +40,6 @@ from p2pfl.sums.trees.flat import FlatTree
 __all__ = ["GroupStay", "MemberProgram", "ProcessEntry"]
 
 log = logging.getLogger("p2pfl.events")
-TreeT = TypeVar("TreeT")
 
 
 class GroupStay(Protocol):
@@ -96,9 +95,9 @@ class GroupStay(Protocol):
 
     async def ready(self) -> None: ...
 
-    async def call(self, asked: TreeCall[TreeT]) -> TreeT: ...
+    async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT: ...
 
-    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]: ...
+    def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]: ...
 
     async def finish(self) -> None: ...
 
@@ -118,13 +117,10 @@ class MemberProgram(Protocol):
     @property
     def results(self) -> PooledHistory: ...
 
-    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT: ...
+    async def call[TreeT](self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT: ...
 
 
-ProgramT = TypeVar("ProgramT", bound=MemberProgram)
-
-
-class ProcessEntry(GroupStay, Generic[ProgramT]):
+class ProcessEntry[ProgramT: MemberProgram](GroupStay):
     """The stay of the process with the node. The admission takes as long as the others need, so it has its own task."""
 
     def __init__(self, options: GroupOptions) -> None:
@@ -197,11 +193,11 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
     async def ready(self) -> None:
         await self.admitted()
 
-    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+    async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         program = await self.admitted()
         return await program.call(self._loop.watching(asked), partial(FlatTree.of, asked.tree))
 
-    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+    def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         return GroupRounds(self._begin_rounds, model, settings)
 
     async def backend(self, settings: LoopSettings) -> LoopBackend:

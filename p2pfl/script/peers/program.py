@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -60,7 +60,6 @@ __all__ = [
     "Program",
 ]
 
-TreeT = TypeVar("TreeT")
 _IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
 _RESTART_SECONDS = 120.0  # between the first and the last host of a restart by hand
 _START_REPLACED = (
@@ -70,7 +69,7 @@ _START_REPLACED = (
 _SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
 
 
-class _PreparedCall(NamedTuple, Generic[TreeT]):
+class _PreparedCall[TreeT](NamedTuple):
     """A script's call that is ready to be opened, with all that is needed to hand its result back."""
 
     call: GroupCall
@@ -162,7 +161,7 @@ class Program:
             self.ended_loops[stage] = end
         self.member.script.end_loop(ending)
 
-    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
+    async def call[TreeT](self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         """Make a script's call of `start_from`, `average` or `sum`, and return its result as a pytree.
 
         The call takes its turn and its place, is prepared, and waits for its outcome.
@@ -190,7 +189,7 @@ class Program:
                     self._node.emit(note)
                 return await self._tree(result, call, form, names)
 
-    async def _prepare(
+    async def _prepare[TreeT](
         self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]], repeat: int, *, is_in_round: bool
     ) -> _PreparedCall[TreeT]:
         """Copy and check the tree of a call, and give the call its identity. Nothing is sent yet."""
@@ -230,7 +229,9 @@ class Program:
         if self.history.repeated(call.id, state) is None and self.history.repeated(call.widened, state) is not None:
             call.convert(widened(call.layout))
 
-    async def _tree(self, result: StepResult, call: GroupCall, form: FlatTree[TreeT], names: dict[int, str]) -> TreeT:
+    async def _tree[TreeT](
+        self, result: StepResult, call: GroupCall, form: FlatTree[TreeT], names: dict[int, str]
+    ) -> TreeT:
         """The result as a pytree, with the containers of the call's own and the types that the script has passed."""
         layout = form.layout if result.call.layout == form.layout.digest else TreeLayout.parse(result.layout)
         content, fractions = converted(result.content, layout, form.layout)
@@ -258,7 +259,7 @@ class Program:
         self._variances[layout.digest].note_own(own)
         return self._variances[layout.digest]
 
-    def in_background(self, calling: Coroutine[Any, Any, TreeT]) -> asyncio.Task[TreeT]:
+    def in_background[TreeT](self, calling: Coroutine[Any, Any, TreeT]) -> asyncio.Task[TreeT]:
         """Make a call beside the training. The next call waits for it."""
         task = asyncio.create_task(calling)
         self._background.add(task)

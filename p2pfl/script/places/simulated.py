@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from p2pfl.errors import UserError
 
@@ -18,15 +18,13 @@ if TYPE_CHECKING:
 
 __all__ = ["SIMULATED", "SIMULATING", "GroupThread", "SimulatedHost", "refuse_in_simulation", "simulated_host"]
 
-ResultT = TypeVar("ResultT")
-
 
 class GroupThread(Protocol):
     """Does the work of a blocking program on the event loop of its node. `LoopThread` describes each part."""
 
-    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT: ...
+    def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT: ...
 
-    def call(self, function: Callable[[], ResultT]) -> ResultT: ...
+    def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT: ...
 
     def stop(self) -> None: ...
 

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from p2pfl.errors import ConfigError, RankLost, UserError, require
 from p2pfl.group.member.site import GroupOptions
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from p2pfl.modules.ranks import Ranks
 
 __all__ = ["RankEntry", "ranks_of"]
-
-TreeT = TypeVar("TreeT")
 
 
 async def ranks_of(options: GroupOptions) -> Ranks | None:
@@ -141,7 +139,7 @@ class RankEntry:
     async def ready(self) -> None:
         await self._voice.together(lambda: self._voice.spoken("ready", ProcessEntry.ready))
 
-    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+    async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         call = f"{asked.operation} with name={asked.name!r}" if asked.name else asked.operation
         tree = SplitTree(self._ranks, lambda: asked.tree)
         result: TreeBytes | None = None
@@ -170,7 +168,7 @@ class RankEntry:
         rebuilt: TreeT = tree.form.rebuilt(share)
         return rebuilt
 
-    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+    def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         require(settings.noise is None, ONE_PROCESS)
         return RankRounds(self._voice, self._loop, model, settings)
 

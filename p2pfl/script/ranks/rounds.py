@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import UserError
 from p2pfl.node.events import Event
@@ -27,10 +27,8 @@ from p2pfl.sums.vectors import Vector
 
 __all__ = ["RankRounds"]
 
-ModelT = TypeVar("ModelT")
 
-
-class RankRounds(GroupRounds[ModelT]):
+class RankRounds[ModelT](GroupRounds[ModelT]):
     """The speaker runs the plain loop on a copy of the whole model in host memory. Each rank then loads its share.
 
     A rank keeps its share of the common state. So it leaves the loop without the others, which after an error may be

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from p2pfl.modules.ranks import Ranks
 
 __all__ = ["MemberFacts", "SiteVoice", "seen_through"]
-
-ResultT = TypeVar("ResultT")
 
 
 class MemberFacts(NamedTuple):
@@ -59,7 +57,7 @@ class SiteVoice:
         self._cancelled: threading.Event | None = None  # during a call
         self._finding: tuple[str, str] | None = None  # the cause and the cure of a stop, during a call
 
-    async def together(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+    async def together[ResultT](self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         """Make a call, which may use `spoken`. A cancellation waits until all ranks know, so they stay in step."""
         if self._cancelled is not None:
             raise UserError(
@@ -140,6 +138,6 @@ def _or_reason(read: Callable[[], int]) -> int | str:
         return str(error)
 
 
-async def seen_through(work: Coroutine[Any, Any, ResultT], cancelled: threading.Event) -> ResultT:
+async def seen_through[ResultT](work: Coroutine[Any, Any, ResultT], cancelled: threading.Event) -> ResultT:
     """Await work that cannot be cut off, since it talks to other ranks. A cancellation sets the event, and waits."""
     return await outlast_cancellations(asyncio.create_task(work), hurry=cancelled.set)

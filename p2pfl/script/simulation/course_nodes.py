@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.course.hosting.node_process.process import NodeProcess
 from p2pfl.course.hosting.options import NodeOptions
@@ -30,8 +30,6 @@ from p2pfl.script.star_and_ring.seat import at_home
 from p2pfl.terminal.console import LoggedDisplay
 
 __all__ = ["SimulatedCourseEntry", "coordinate"]
-
-TreeT = TypeVar("TreeT")
 
 
 class _SimulatedProcess(NodeProcess):
@@ -113,5 +111,5 @@ class SimulatedCourseEntry(CourseEntry):
     def _note_step(self) -> None:
         self._start.tell(GroupRecord.note_step, self._seat.home.facts.run, self.step)
 
-    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+    def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         return SimulatedRounds(self._begin_rounds, model, settings, self._start, self._note_step)

@@ -48,7 +48,7 @@ class MemberServer:
         try:
             self._orders.send(member)
             return int(self._orders.recv())
-        except (EOFError, ConnectionError):  # the server has died, but the other members must still be ended
+        except EOFError, ConnectionError:  # the server has died, but the other members must still be ended
             return -signal.SIGKILL
 
 
@@ -85,7 +85,7 @@ def _await_answer(server: subprocess.Popen[bytes], orders: Connection, stop: thr
 def _needing_server() -> Iterator[None]:
     try:
         yield
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         raise CourseError("the process that starts the sites has died; check that there is enough memory") from None
 
 
@@ -128,7 +128,7 @@ def serve() -> NoReturn:
         gc.freeze()  # or each member's collector would copy all shared pages
         gc.enable()
         pipe, *outputs = _fork_members(orders, members)
-    except (EOFError, OSError):
+    except EOFError, OSError:
         for member in members:
             _kill(member)
             os.waitpid(member, 0)

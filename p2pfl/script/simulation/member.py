@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, Self, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, Protocol, Self
 
 from p2pfl.errors import UserError
 from p2pfl.group.member.site import GroupOptions
@@ -42,10 +42,6 @@ from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import joined
 
 __all__ = ["GroupPlan", "NodeWait", "ScriptStart", "SimulatedEntry", "SimulatedRounds", "StartPlan", "watch_optimizers"]
-
-TreeT = TypeVar("TreeT")
-ResultT = TypeVar("ResultT")
-ArgumentsT = TypeVarTuple("ArgumentsT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,11 +141,13 @@ class ScriptStart:
         self._node = new_node(self._network, self.signer, node_name(self.plan.index), peers)
         return self._node
 
-    def tell(self, method: Callable[[GroupRecord, SiteRecord, *ArgumentsT], None], *arguments: *ArgumentsT) -> None:
+    def tell[*ArgumentsT](
+        self, method: Callable[[GroupRecord, SiteRecord, *ArgumentsT], None], *arguments: *ArgumentsT
+    ) -> None:
         """Call a method of the group's record for this member."""
         self._tell(method, *arguments)
 
-    def run_main(self, main: Awaitable[ResultT]) -> ResultT:
+    def run_main[ResultT](self, main: Awaitable[ResultT]) -> ResultT:
         """The script's `asyncio.run`."""
         return self.thread().run(lambda: main)
 
@@ -289,11 +287,11 @@ class SimulatedEntry(GroupEntry):
         """Tell the record how far this member has got."""
         self._start.tell(GroupRecord.note_step, self._run, self.step)
 
-    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+    def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         self._has_loop = True
         return SimulatedRounds(self._begin_rounds, model, settings, self._start, self.note_step)
 
-    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+    async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         """In a script without `rounds`, each `average` of arrays follows a training."""
         start = self._start
         deadlines = start.new_deadlines.of_current_task()  # before the clock can move
@@ -320,7 +318,7 @@ async def _stop_node(running: AbstractAsyncContextManager[object], *error: Any) 
         return await running.__aexit__(*error)
 
 
-class SimulatedRounds(GroupRounds[TreeT]):
+class SimulatedRounds[TreeT](GroupRounds[TreeT]):
     """Each mean follows a training."""
 
     def __init__(

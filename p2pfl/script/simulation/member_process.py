@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import psutil
 
@@ -43,7 +43,6 @@ from p2pfl.system.forks import keep_from_children
 
 __all__ = ["run_member"]
 
-ResultT = TypeVar("ResultT")
 _LONGEST_TICK_SECONDS = 1.0  # a call to the group before the training is late by up to this time
 _FIRST_TICK_SECONDS = 0.25  # while the length of a training is unknown
 
@@ -167,7 +166,7 @@ class _ProcessStart(ScriptHost):
             sys.modules["torch"].cuda.empty_cache()  # or the limit would save no memory on a GPU
         await super().train(weight, deadlines)
 
-    def run_main(self, main: Awaitable[ResultT]) -> ResultT:
+    def run_main[ResultT](self, main: Awaitable[ResultT]) -> ResultT:
         loop = self.turns.loop
         try:
             return loop.run_until_complete(main)
@@ -202,13 +201,13 @@ class _MainThread:
         is_main = threading.current_thread() is threading.main_thread() and os.getpid() == self._process
         return is_main and not self.loop.is_running()
 
-    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         if not self.is_current:
             raise UserError("a Group cannot be simulated in another thread than the script's; use `p2pfl launch`")
         with default_modes():  # on a host, the node has a thread of its own
             return self.loop.run_until_complete(awaited(work))
 
-    def call(self, function: Callable[[], ResultT]) -> ResultT:
+    def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         async def work() -> ResultT:
             return function()
 
@@ -242,7 +241,7 @@ class _MainThread:
             while (window := self._pipe.recv()) is None:  # the group may have stalled
                 start = ScriptStart.current()
                 self._pipe.send(start.waits() if start else [])
-        except (EOFError, ConnectionError):  # the simulation is gone
+        except EOFError, ConnectionError:  # the simulation is gone
             os._exit(1)
         self._horizon = window.horizon
         self._calm_until = window.calm_until

@@ -168,7 +168,7 @@ class _MemberProcess:
         """Read its answer to a window."""
         try:
             report: WindowReport = self.pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             report = WindowReport([], 0.0, self._sudden_ending())
         if report.ending is not None:
             for file in self._files:

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.script.simulation.turns import ScriptThread
+from p2pfl.system.declarations import signature_of
 from p2pfl.terminal.script_file import python_words
 
 __all__ = ["UserScript"]
@@ -31,7 +32,7 @@ class UserScript:
             python_words(self.program, is_module=self.is_module)
             return
         try:
-            inspect.signature(self.program).bind(*self.arguments)
+            signature_of(self.program).bind(*self.arguments)
         except TypeError as error:
             raise ConfigError(
                 f"{self} does not fit arguments= ({error}); it gets only those, and enters `p2pfl.Group()` by itself"

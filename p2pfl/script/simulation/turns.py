@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import UserError
 from p2pfl.script.simulation.deadlines import NewDeadlines
@@ -23,7 +23,6 @@ from p2pfl.sim.loop import VirtualLoop
 
 __all__ = ["LOOK_SECONDS", "Killed", "ScriptLoop", "ScriptThread", "awaited", "outside_of_script"]
 
-ResultT = TypeVar("ResultT")
 _SCRIPT: ContextVar[ScriptThread | None] = ContextVar("script", default=None)  # None in the tasks of its node
 LOOK_SECONDS = 0.2  # between two looks for Ctrl-C, while a script computes
 
@@ -64,7 +63,7 @@ class ScriptLoop(VirtualLoop):
             return True
         return super().take_turn()
 
-    def run_in_executor(  # type: ignore[override]  # typeshed spells it with TypeVarTuple
+    def run_in_executor[ResultT](  # type: ignore[override]  # typeshed spells it with TypeVarTuple
         self, executor: Executor | None, func: Callable[..., ResultT], *args: Any
     ) -> asyncio.Future[ResultT]:
         """Run the function on the loop's own thread. On another one, it would draw from any member's generators."""
@@ -75,7 +74,9 @@ class ScriptLoop(VirtualLoop):
         return future
 
 
-def _call_into(future: asyncio.Future[ResultT], function: Callable[..., ResultT], args: tuple[Any, ...]) -> None:
+def _call_into[ResultT](
+    future: asyncio.Future[ResultT], function: Callable[..., ResultT], args: tuple[Any, ...]
+) -> None:
     if future.cancelled():
         return
     if (script := _SCRIPT.get()) is not None:
@@ -211,7 +212,7 @@ class ScriptThread:
         finally:
             self._asked.put(None)
 
-    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    def run[ResultT](self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Let the loop and the other scripts run until `work()` has ended. Raises Killed."""
         if self._outcome.done():  # as when a trainer leaves its group at the exit of Python
             return asyncio.run(awaited(work))
@@ -221,7 +222,7 @@ class ScriptThread:
         result: ResultT = self._answers.get().result()
         return result
 
-    def call(self, function: Callable[[], ResultT]) -> ResultT:
+    def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         """Call a function on the event loop. No virtual time passes."""
         if not self.is_current:  # no other script runs meanwhile
             return function()
@@ -235,6 +236,6 @@ class ScriptThread:
         """The loop belongs to the simulation, and goes on."""
 
 
-async def awaited(work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def awaited[ResultT](work: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Call `work` on the event loop, and wait for its result."""
     return await work()

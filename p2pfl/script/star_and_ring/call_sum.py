@@ -10,7 +10,6 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from p2pfl.consensus.held_sums import (
     FinishableSum,
@@ -48,8 +47,6 @@ from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.wire.message import Message, Request, handled_by
 
 __all__ = ["CallSum"]
-
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 
 class CallSum:
@@ -122,7 +119,7 @@ class CallSum:
             raise AggregationAborted("a site of the sum has no seat")
         return replace(self._blank, call=call, seats=seats, ids=tuple(ids[seat] for seat in seats), content=content)
 
-    async def ask(
+    async def ask[ReplyT: Message](
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
         """See AskMembers. No request needs work by a script, so a site gets only the time to mend its link."""
@@ -151,7 +148,7 @@ class CallSum:
             self.refusal = str(error)
 
 
-async def _own_answer(request: Request[ReplyT], own: Peer) -> ReplyT:
+async def _own_answer[ReplyT: Message](request: Request[ReplyT], own: Peer) -> ReplyT:
     """The answer of the adder's own script, which is asked like any other."""
     for role in own.node.roles:
         role_type: type = type(role)

@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import TypeVar
 
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
@@ -34,7 +33,6 @@ from p2pfl.wire.message import Message, Request
 
 __all__ = ["ANEW", "ScriptMeeting", "keep_told", "objection_to"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _ASK_SECONDS = 1.0  # A peer is asked again after so long, since it may become the hub without any change of links.
 _RUN_BYTES = 12  # The id of a run is so many random bytes, so that no two runs share one.
 ANEW = "begin a new run, with another --run at all sites"
@@ -162,7 +160,7 @@ class ScriptMeeting:
         self._links[peer] = peer.active
         self.node.notify_change()
 
-    async def ask_hub(self, request: Request[ReplyT]) -> ReplyT:
+    async def ask_hub[ReplyT: Message](self, request: Request[ReplyT]) -> ReplyT:
         """The hub's answer, however often it restarts or the link breaks."""
         while True:
             looked = self.node.changes

@@ -9,7 +9,6 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import msgspec
 
@@ -31,7 +30,6 @@ from p2pfl.wire.message import Message, Request
 
 __all__ = ["EndWatch"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _ANSWER_SECONDS = 30.0  # A frozen peer must not keep the others from being asked.
 _RETRY_SECONDS = 2.0  # A peer that has just started may not have its roles yet.
 
@@ -181,7 +179,9 @@ class EndWatch:
         _, record = await self._ask_any(self._offers, FetchRecord(self._meeting.home.facts.run, round))
         return record
 
-    async def _ask_any(self, holders: Callable[[], Iterable[Peer]], request: Request[ReplyT]) -> tuple[Peer, ReplyT]:
+    async def _ask_any[ReplyT: Message](
+        self, holders: Callable[[], Iterable[Peer]], request: Request[ReplyT]
+    ) -> tuple[Peer, ReplyT]:
         """The first answer, however often a link breaks or a holder restarts."""
         while True:
             looked = self._node.changes
@@ -197,7 +197,7 @@ class EndWatch:
         """End the block if a peer gives no answer. Warn once of a failure that will not pass by itself."""
         try:
             yield
-        except (RemoteUnready, UnknownRequest, TimeoutError):  # It is starting, is frozen, or has no script's course.
+        except RemoteUnready, UnknownRequest, TimeoutError:  # It is starting, is frozen, or has no script's course.
             pass
         except (LinkError, RemoteError) as error:
             is_lasting = isinstance(error, RemoteError | RemoteProtocolError)

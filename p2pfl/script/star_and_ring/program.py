@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -68,8 +68,6 @@ from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.text import plain
 
 __all__ = ["CourseProgram"]
-
-TreeT = TypeVar("TreeT")
 
 
 class _CallResult(NamedTuple):
@@ -180,7 +178,7 @@ class CourseProgram:
 
     # -- a call of the script ----------------------------------------------------------------------------------------
 
-    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
+    async def call[TreeT](self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         operation = asked.operation
         if operation not in ("average", "sum"):
             raise ConfigError("group.start_from works only among peers; leave it to group.rounds, which shares weights")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -23,7 +23,6 @@ from p2pfl.journal.journal import Journal
 
 __all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in", "upgrade_runs"]
 
-KeptT = TypeVar("KeptT")
 log = logging.getLogger("p2pfl.events")
 _FACTS = "script.json"
 _FACTS_COPY = "script-copy.json"
@@ -171,7 +170,7 @@ class RunHome:
         """Put this run first in `homes_in`, also if it is older than others."""
         os.utime(self.path / _FACTS)
 
-    def read(self, name: str, kind: type[KeptT]) -> KeptT | None:
+    def read[KeptT](self, name: str, kind: type[KeptT]) -> KeptT | None:
         """A stored value; None if there is none. A damaged result is deleted, since the adder can give it again."""
         content = self._unsaved.get(name) or self.disk.read(name)
         try:

@@ -14,7 +14,7 @@ from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.course.config import idle_notes
 from p2pfl.course.hosting.joining.driver import OwnCode
@@ -64,7 +64,6 @@ from p2pfl.text import joined
 __all__ = ["ScriptSeat", "at_home", "make_home"]
 
 
-ResultT = TypeVar("ResultT")
 _ENDING_SECONDS = 5.0  # A course that has just got the final model has so long to save it.
 _QUESTION_SECONDS = 1.0  # A late site that has just been linked has so long to ask for the end.
 _SAVE_SECONDS = 5.0  # between two attempts on a full disk
@@ -269,7 +268,7 @@ class ScriptSeat:
     async def _raise_any_failure(self) -> None:
         await self.until(lambda: True)
 
-    async def result_of(
+    async def result_of[ResultT](
         self, work: Coroutine[Any, Any, ResultT], unless: Callable[[], object] = bool
     ) -> ResultT | None:
         """Await a question to another node as `until` would. Gives None once `unless` holds, by default never."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.consensus.held_sums import (
     FetchClosedSum,
@@ -38,8 +38,6 @@ __all__ = [
     "for_call",
     "tree_sum_of",
 ]
-
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 
 class BeginCall(Request[MemberKeys], reveals=Reveals.CALL, task="join the sum"):
@@ -106,7 +104,7 @@ _FOR_CALLS: dict[type, type[Request[Any]]] = {
 }
 
 
-def for_call(request: Request[ReplyT]) -> Request[ReplyT]:
+def for_call[ReplyT: Message](request: Request[ReplyT]) -> Request[ReplyT]:
     if (kind := _FOR_CALLS.get(type(request))) is None:
         return request
     return kind(**{each.name: getattr(request, each.name) for each in fields(kind)})

@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -45,7 +45,6 @@ __all__ = [
     "WatchedLedger", "Wrote",
 ]  # fmt: skip
 
-WhatT = TypeVar("WhatT")
 _HOUSEKEEPING = ("ping", "pong", "credit")
 _FLOAT_BYTES = 4
 _ENCODED_BELOW = 1 << 29
@@ -296,7 +295,7 @@ class History:
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
-    def of(self, kind: type[WhatT]) -> Iterator[tuple[HistoryEntry, WhatT]]:
+    def of[WhatT](self, kind: type[WhatT]) -> Iterator[tuple[HistoryEntry, WhatT]]:
         """All entries of one kind."""
         return ((entry, entry.what) for entry in self.entries if isinstance(entry.what, kind))
 

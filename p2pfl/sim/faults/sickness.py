@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -31,7 +31,6 @@ __all__ = [
     "miscounting",
 ]  # fmt: skip
 
-ResultT = TypeVar("ResultT")
 LASTING_SECONDS = 1200.0
 """The duration of a lasting fault."""
 _LASTING = 0.3  # the share of symptoms that last
@@ -95,7 +94,7 @@ class SickCompute(ComputeDecorator):
         super().__init__(compute)
         self._health = health
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
+    async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
         from p2pfl.compute.job import ClippedSumJob, FitJob  # noqa: PLC0415 - loads torch
 
         if not isinstance(job, FitJob | ClippedSumJob):
@@ -112,7 +111,7 @@ class SickCompute(ComputeDecorator):
             result = replace(result, params=result.params * math.nan) if isinstance(job, FitJob) else result * math.nan
         return result
 
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+    async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         results: list[ResultT | Exception] = []
         for job in jobs:
             try:

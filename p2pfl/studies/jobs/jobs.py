@@ -6,7 +6,7 @@ import hashlib
 import textwrap
 import time
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 import orjson
@@ -36,7 +36,6 @@ _QUESTION = {
 _SHORT_QUESTION = 60  # characters
 _Name = Annotated[str, Meta(max_length=100)]
 _Time = Annotated[float, Meta(ge=0, le=1e11)]
-SignedT = TypeVar("SignedT")
 
 
 class DataOffer(Struct, frozen=True):
@@ -189,7 +188,7 @@ class SignedText(Struct, frozen=True):
         """The hash of the text."""
         return hashlib.sha256(self.text.encode()).hexdigest()[:32]
 
-    def read(self, kind: type[SignedT], signer: Signer | None = None) -> SignedT:
+    def read[SignedT](self, kind: type[SignedT], signer: Signer | None = None) -> SignedT:
         """The value. With a signer, this checks the signature. Raises CourseError."""
         if signer is not None and not signer.verifies(self.author, _statement(kind, self.text), self.signature):
             raise CourseError(f"the signature of a {kind.__name__} is wrong")

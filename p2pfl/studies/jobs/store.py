@@ -7,7 +7,7 @@ import os
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import msgspec
 
@@ -37,8 +37,6 @@ __all__ = [
 FORMAT = 1
 """The format of a service's folder. Raise it if the code so far would misread the folder after a change."""
 _JOB, _RESULT, _AUDIT = "job.json", "result.json", "audit.jsonl"
-StoredT = TypeVar("StoredT")
-RecordT = TypeVar("RecordT", bound="SignedRecord")
 
 
 def save(path: Path, value: object) -> None:
@@ -54,7 +52,7 @@ def save(path: Path, value: object) -> None:
         raise JournalError(f"{path} cannot be written ({error.strerror}); check its owner and the disk") from error
 
 
-def load(path: Path, kind: type[StoredT]) -> StoredT | None:
+def load[StoredT](path: Path, kind: type[StoredT]) -> StoredT | None:
     """Read what `save` has written; None if there is no such file. Raises JournalError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
@@ -227,7 +225,7 @@ class JobRecord(SignedRecord):
         _append(self.folder / SENT, SentItem(time=time.time(), round=0, what=what, to=to, bytes=size))
 
 
-def read_records(folder: Path, kind: type[RecordT]) -> dict[str, RecordT]:
+def read_records[RecordT: SignedRecord](folder: Path, kind: type[RecordT]) -> dict[str, RecordT]:
     """The jobs or the studies in a folder by their ids, the oldest first. Raises JournalError."""
     found = (kind(each, stored) for each in folder.glob("*/") if (stored := load(each / _JOB, StoredJob)))
     return {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}

@@ -125,7 +125,7 @@ class ScriptJobs:
         while waiting:
             try:
                 is_there = is_enough(await self._node.peer(waiting[-1]).ask(CheckScript(record.id)))
-            except (LinkError, RemoteError):  # its service restarts; the job's expiry ends the wait
+            except LinkError, RemoteError:  # its service restarts; the job's expiry ends the wait
                 is_there = False
             if is_there:
                 waiting.pop()
@@ -146,7 +146,7 @@ class ScriptJobs:
         try:
             curves = await self._node.peer(record.job.leader).ask(FetchCurves(record.id))
             return msgspec.json.decode(curves.points, type=list[PooledRound])
-        except (LinkError, RemoteError, msgspec.DecodeError):
+        except LinkError, RemoteError, msgspec.DecodeError:
             return []
 
     @FetchCurves.handler

@@ -57,7 +57,7 @@ async def _listen(folder: Path, take: Callable[[int, _Stream], Awaitable[None]])
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await take(int.from_bytes(await reader.readexactly(2)), (reader, writer))
-        except (OSError, EOFError, LinkError):  # the dialling child reports it, and tries again
+        except OSError, EOFError, LinkError:  # the dialling child reports it, and tries again
             writer.close()
 
     with socket_address(folder) as address:

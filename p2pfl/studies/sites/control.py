@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -29,7 +29,6 @@ __all__ = ["SiteClient", "socket_address"]
 _SOCKET = "control"
 _MAX_ADDRESS = 100  # bytes
 _OPEN_FILES = Path("/proc/self/fd")
-ReplyT = TypeVar("ReplyT")
 
 
 @contextmanager
@@ -186,7 +185,7 @@ class SiteClient:
         """The secret link to the page on which jobs are approved. It changes when the service restarts."""
         return self._call(str, "page")
 
-    def _call(self, kind: type[ReplyT], name: str, *arguments: object) -> ReplyT:
+    def _call[ReplyT](self, kind: type[ReplyT], name: str, *arguments: object) -> ReplyT:
         require_posix("a standing site")
         try:
             request = msgspec.json.encode((name, arguments)) + b"\n"

@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -59,7 +59,6 @@ jobs_per_day = {usual.jobs_per_day}  # of each submitter
 # single_rows = true  # do not ask a person before totals that can show single rows to the adding site
 # example_epsilon_max = 8.0  # answer only with noise, up to this budget
 """
-TableT = TypeVar("TableT")
 
 
 @dataclass(frozen=True)
@@ -206,7 +205,7 @@ def _popped_policy(table: dict[str, Any], title: str, own_keys: Collection[str] 
     return policy_of(rules)
 
 
-def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
+def _table[TableT](kind: type[TableT], given: Mapping[str, Any]) -> TableT:
     known = get_type_hints(kind).keys() - {"export", "written"}
     for key in given.keys() - known:
         raise unknown("the key", key, known)

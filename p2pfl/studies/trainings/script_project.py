@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
@@ -30,7 +29,6 @@ _SETTLED_SECONDS = 2.0  # the coarsest clock of a file system; within one tick, 
 _NOT_OWN_CODE = {"__pycache__", "site-packages"}
 _MARKS_OF_ENVIRONMENTS = {"pyvenv.cfg", "conda-meta"}
 _CURE = 'list the folders without code, as in exclude = ["data"], or move the code into a folder of its own'
-ValueT = TypeVar("ValueT")
 
 
 class ScriptProject(Struct, frozen=True):
@@ -105,7 +103,7 @@ def _content_digest(file: str) -> str:
     return hashlib.sha256(Path(file).read_bytes()).hexdigest()
 
 
-class _UntilChanged(Generic[ValueT]):
+class _UntilChanged[ValueT]:
     """Remembers what a function has read from each path, until that path changes."""
 
     def __init__(self, read: Callable[[str], ValueT]) -> None:

@@ -86,5 +86,5 @@ async def _expiry(job: str, others: list[Peer], complete: asyncio.Event) -> Peer
 async def _all_hold(job: str, peers: list[Peer]) -> bool:
     try:
         return all([(await peer.ask(CheckLease(job))).is_held for peer in peers])
-    except (LinkError, RemoteError):
+    except LinkError, RemoteError:
         return False

@@ -177,7 +177,7 @@ class SumAdder:
         self.sending(site, request)
         try:
             return cast("Message", await self._node.peer(site).ask(request))
-        except (LinkError, RemoteUnready):
+        except LinkError, RemoteUnready:
             return NoContributor()
         except UnknownRequest as error:
             raise self._fault(site, "does not answer questions for sums") from error

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl.errors import AggregationAborted, P2pflError
 from p2pfl.node.events import Trouble
@@ -47,8 +47,6 @@ from p2pfl.wire.message import Message, Request
 
 __all__ = ["AskMembers", "MaskedSum", "MembersLost", "OutliersWithdrawn", "SumSession", "WrongShares"]
 
-AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
-ReplyT = TypeVar("ReplyT", bound=Message)
 _EARLY_SECONDS = 2.0  # the longest wait for early confirmations; those that lack are asked for again
 
 
@@ -82,13 +80,13 @@ class MembersLost(AggregationAborted):
 class AskMembers(Protocol):
     """Runs one stage of a session. It decides how long a member is waited for."""
 
-    async def __call__(
+    async def __call__[ReplyT: Message](
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
         """Pass each answer to `take`. A member is left out if it gives none, or if `take` raises a P2pflError."""
 
 
-class SumSession(Generic[AggregatorT]):
+class SumSession[AggregatorT: ListKeeper]:
     """A session of any masked sum, in progress."""
 
     accompanies = True  # another role ends the node

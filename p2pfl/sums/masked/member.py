@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl.crypto.masks import Binding
 from p2pfl.crypto.signing import Signer
@@ -49,9 +49,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["AggregationLeft", "MaskingMember", "SecretVector", "SessionPledge", "SumMember", "signer_of"]
 
-ClientT = TypeVar("ClientT", bound=ListedClient)
-ReplyT = TypeVar("ReplyT", bound=Message)
-
 
 @dataclass(frozen=True, slots=True)
 class AggregationLeft(Trouble):
@@ -86,7 +83,7 @@ class SecretVector(Protocol):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class SessionPledge(Generic[ClientT]):
+class SessionPledge[ClientT: ListedClient]:
     """A vector that is committed to one session. pledges.py explains `digest`, `basis` and `step`."""
 
     client: ClientT
@@ -103,7 +100,7 @@ class SessionPledge(Generic[ClientT]):
         return self.client.session.round
 
 
-class SumMember(Generic[ClientT]):
+class SumMember[ClientT: ListedClient]:
     """Takes part in one session at a time. A subclass has the request that begins a session, and sets `_pledge`."""
 
     def __init__(self, pledges: Pledges) -> None:
@@ -113,7 +110,7 @@ class SumMember(Generic[ClientT]):
         """Whether this member had to trust the leader of its last list."""
         self._last_alarm: AggregationLeft | None = None
 
-    async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
+    async def answer[ReplyT: Message](self, request: Request[ReplyT], own: Peer) -> ReplyT:
         """Answer the leader on this very node. `own` stands for this node."""
         role: type = type(self)
         (handler,) = (getattr(self, name) for name, kind in handled_by(role) if kind is type(request))

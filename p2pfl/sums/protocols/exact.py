@@ -220,7 +220,7 @@ def _real_bytes(name: str, value: float | Fraction | np.floating, sites: int) ->
         return bytes(_REAL_BYTES)
     try:
         whole = round((value.item() if isinstance(value, np.generic) else value) * (1 << _POINT))  # an exact product
-    except (OverflowError, ValueError):  # infinity, NaN
+    except OverflowError, ValueError:  # infinity, NaN
         raise _overflow(name) from None
     if abs(whole) * sites >= 1 << (_REAL_BITS - 1):
         raise _overflow(name)

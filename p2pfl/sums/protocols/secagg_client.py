@@ -15,7 +15,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 
@@ -51,7 +50,6 @@ from p2pfl.sums.secagg import (
 
 __all__ = ["Client"]
 
-AnswerT = TypeVar("AnswerT")
 _FIELD_BYTES = 48  # are drawn for an element of the field: 16 more than it has, so that the remainder is uniform
 _SHARES_BYTES = 2 * SCALAR_BYTES  # a share of the own seed, then one of the mask key
 
@@ -234,7 +232,7 @@ class Client(ListedClient):
     def _agreed(self, other: str) -> bytes:
         return bytes(self._secrets[other])
 
-    def _once(self, stage: SessionStage, asked: bytes, answer: Callable[[], AnswerT]) -> AnswerT:
+    def _once[AnswerT](self, stage: SessionStage, asked: bytes, answer: Callable[[], AnswerT]) -> AnswerT:
         """The answer of a stage. It is computed at the first request, and repeated later."""
         if stage in self._answers:
             before, found = self._answers[stage]
@@ -245,7 +243,7 @@ class Client(ListedClient):
         try:
             self._expect(self._stage_before(stage))
             self._answers[stage] = asked, answer()
-        except (AggregationAborted, RemoteProtocolError):
+        except AggregationAborted, RemoteProtocolError:
             self.wipe()
             raise
         self.stage = stage

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.node.node import Node
 from p2pfl.sums.sliced.messages import AddSlice, SliceAdded
@@ -20,8 +20,6 @@ from p2pfl.sums.sliced.parts import SlicePart, id_at
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_of
 
 __all__ = ["HeadStart", "SliceMover"]
-
-ResultT = TypeVar("ResultT")
 
 
 class SliceMover(Protocol):
@@ -91,7 +89,7 @@ class HeadStart:
             task.cancel()
         self._parts.clear()
 
-    def _start(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
+    def _start[ResultT](self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
         """The task is no part of the handler that has brought the plan, nor of a leader's own work."""
         task = self._node.home.context().run(self._node.spawn, work)
         self._tasks.append(task)

@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -54,7 +54,6 @@ from p2pfl.wire.tensor import DType, Tensors
 
 __all__ = ["AddSlice", "Addend", "SliceAdded", "Slicer", "SlicesAdded", "SlicingPeers"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _LINKING_SECONDS = 2.0
 _PLAN_SECONDS = 2.0  # for the leader's plan to come, once another peer has asked for a slice of it
 _TURN_SECONDS = 0.002  # between the answers to peers that ask at the same time
@@ -352,7 +351,7 @@ class Slicer:
         try:
             async with asyncio.timeout(self.deadline_seconds or None):
                 proof = await self._confirming(node, wanted, part, earlier)
-        except (P2pflError, TimeoutError):
+        except P2pflError, TimeoutError:
             return None
         if proof is not None:
             return part._replace(proof=proof)
@@ -428,7 +427,7 @@ class Slicer:
             raise PeerUnreachable(f"seat {place.seat} is not linked")
         return peer
 
-    async def ask(self, peer: Peer, request: Request[ReplyT]) -> ReplyT:
+    async def ask[ReplyT: Message](self, peer: Peer, request: Request[ReplyT]) -> ReplyT:
         """`ask_across_links`. A peer that stays lost has used up its time, and is `absent`."""
         try:
             return await ask_across_links(peer, request)

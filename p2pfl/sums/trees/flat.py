@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 __all__ = ["FlatTree", "TreeLeaf", "write_leaf"]
 
-TreeT = TypeVar("TreeT")
 _SHARING_BYTES = 1 << 16  # of the shortest leaf of a result that shares a block
 _ALIGNED = 64  # bytes, as torch aligns its tensors
 
@@ -50,7 +49,7 @@ class TreeLeaf(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class FlatTree(Generic[TreeT]):
+class FlatTree[TreeT]:
     """A copy of a tree's numbers, which later changes of the tree do not touch."""
 
     layout: TreeLayout

@@ -256,7 +256,7 @@ class UpdateEncoding:
         own = self._addend(addend, clipped)
         limit = self._limit(float(unpacked[0])) / addend.weight if addend.weight else math.inf
         public = self._leaves(addend.vector[:0] if addend.origin is None else addend.origin, np.empty(0, np.float32))
-        origin = tuple(map(_origin, self.tree.forms, own.content, public))
+        origin = tuple(map(_origin, self.tree.forms, own.content, public, strict=True))
         base = self._base(addend.base)
         return self.tree.encoding_steps(words, own, base, unpacked, secret, limit=limit, origin=origin)
 

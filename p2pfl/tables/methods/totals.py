@@ -7,7 +7,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from itertools import combinations_with_replacement
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -40,7 +39,6 @@ __all__ = [
     "take_products", "take_scales",
 ]  # fmt: skip
 
-ToldT = TypeVar("ToldT")
 _UNIT_BITS, _MAX_TERMS = 32, 10_000
 _CONSTANT = Fraction(1, 10**14)  # a variance below this share of the squares is their rounding error
 
@@ -61,7 +59,7 @@ class KnownTotals(Struct, kw_only=True):
     """During the stage `levels`: each site, and its answer in the stage `names`."""
 
 
-def decoded(told: UnmaskedAnswer, kind: type[ToldT]) -> ToldT:
+def decoded[ToldT](told: UnmaskedAnswer, kind: type[ToldT]) -> ToldT:
     """The answer of a site. Raises CourseError if it is malformed."""
     try:
         return msgspec.msgpack.decode(told.content, type=kind)

@@ -142,7 +142,7 @@ def _lines(result: Statistics, column: ColumnStatistics) -> Iterator[list[str]]:
 def _counts(result: Statistics, part: ColumnPart) -> list[str]:
     """The counts of a part, each with its share of the rows or of the weight."""
     if not result.weight:
-        return [*map(_count, part.counts, result.rows)]
+        return [*map(_count, part.counts, result.rows, strict=True)]
     cells = [*map(_count, part.counts)]
     for at, (count, share) in enumerate(zip(part.counts, part.shares, strict=False)):
         if isinstance(count, int) and count:

@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 from p2pfl.compute.job import CipherJob, Compute
 from p2pfl.crypto.ciphertexts import Sealer
@@ -18,7 +17,6 @@ from p2pfl.node.node import Node
 
 __all__ = ["CipherWork", "KeyWork"]
 
-ResultT = TypeVar("ResultT")
 
 _EXAMPLES = 0.07  # the cost of a product with 3072 bits: 14 microseconds at the default speed of a simulated device
 _GROWTH = 1.6  # the time of a product grows with this power of the key's size
@@ -33,11 +31,11 @@ class CipherWork:
         self._compute, self._bits = compute, key_bits
         self._turn = asyncio.Lock()
 
-    async def add(self, products: float, sent: int, call: Callable[..., ResultT], *args: object) -> ResultT:
+    async def add[ResultT](self, products: float, sent: int, call: Callable[..., ResultT], *args: object) -> ResultT:
         """Run a call that takes so many products for its sums, and packs and refreshes `sent` ciphertexts."""
         return await self._run(products + 2 * sent * self._bits, partial(call, *args))
 
-    async def _run(self, products: float, call: Callable[[], ResultT]) -> ResultT:
+    async def _run[ResultT](self, products: float, call: Callable[[], ResultT]) -> ResultT:
         examples = math.ceil(products * _EXAMPLES * (self._bits / 3072) ** _GROWTH)
         async with self._turn:
             return await self._compute.run(CipherJob(call, examples))
@@ -53,12 +51,12 @@ class KeyWork(CipherWork):
         self._sealer = sealer
         self._is_waiting = self._is_preparing = False
 
-    async def seal(self, count: int, call: Callable[..., ResultT], *args: object) -> ResultT:
+    async def seal[ResultT](self, count: int, call: Callable[..., ResultT], *args: object) -> ResultT:
         """Run a call that encrypts `count` numbers."""
         unprepared = max(0, count - len(self._sealer.prepared))
         return await self._run(count + unprepared * self._sealer.products * _HALF, partial(call, *args))
 
-    async def open(self, count: int, call: Callable[..., ResultT], *args: object) -> ResultT:
+    async def open[ResultT](self, count: int, call: Callable[..., ResultT], *args: object) -> ResultT:
         """Run a call that decrypts `count` ciphertexts."""
         return await self._run(count * (self._bits + self._sealer.products) * _HALF, partial(call, *args))
 

@@ -18,7 +18,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -41,7 +41,6 @@ __all__ = [
 ]  # fmt: skip
 
 Integers = npt.NDArray[np.int64]
-ReplyT = TypeVar("ReplyT", bound=Message)
 _DTYPES: Mapping[str, DType] = {"uint8": "u8", "int64": "i64", "float64": "f64"}
 _SEED_BYTES = 16
 _STEP = 25_000  # ids between two reports of progress: a few seconds
@@ -248,7 +247,7 @@ class PassiveParties:
     peers: Mapping[int, Peer]
     rejoin_seconds: float
 
-    async def ask(self, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
+    async def ask[ReplyT: Message](self, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
         """The answers by seat. Raises CourseError for a missing one."""
         found, asked = {}, {self.peers[seat]: each for seat, each in requests.items()}
         async with Replies(self.node, asked, self.rejoin_seconds) as replies:

@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -81,7 +81,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["ActiveParty", "EndVertical", "Match", "Noted", "PassiveParty", "row_names", "vertical_algorithm"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _GUEST = 0
 _KEPT = "kept."  # prefix for the state of the algorithm
 _PASSED = "passed."  # prefix for the selected columns of each seat
@@ -384,7 +383,7 @@ class ActiveParty(_Party, ABC):
         self._passed = {int(seat): tuple(as_tensor(passed[seat]).bool().tolist()) for seat in passed}
         self.found(below(_KEPT, state))
 
-    async def ask(self, node: Node, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
+    async def ask[ReplyT: Message](self, node: Node, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
         """Ask passive parties, by seat, and return their answers, ordered by seat.
 
         Passive parties that do not answer no longer take part.

@@ -168,7 +168,7 @@ class SurveyLabels:
             if not fit or (positives and sum(positives) != self.numbers.sum()):
                 raise RemoteProtocolError(f"the sums of seat {seat} are not those of the labels")
             names = bin_names[place] if bin_names else [""] * len(positives)
-            bins = joined_bins(list(map(BinEvidence, names, column.rows, positives)), self._least)
+            bins = joined_bins(list(map(BinEvidence, names, column.rows, positives, strict=True)), self._least)
             weights, value = evidence_of([each.rows for each in bins], [each.positives or 0 for each in bins])
             bins = [replace(each, evidence=weight) for each, weight in zip(bins, weights, strict=True)]
             is_joined = len(bins) < len(positives)

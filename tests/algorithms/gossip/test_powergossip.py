@@ -127,7 +127,7 @@ def test_after_a_lost_message_both_ends_begin_anew_with_one_basis():
     assert [sorted(each._learned) for each in pair.steps] == [[1], []], "one end cannot know"
     before = [each.clone() for each in pair.x]
     pair.round()
-    assert all(map(torch.equal, pair.x, before)), "what was learned at one end alone is not used"
+    assert all(map(torch.equal, pair.x, before, strict=True)), "what was learned at one end alone is not used"
     spread = pair.spread
     for _ in range(6):
         pair.round()

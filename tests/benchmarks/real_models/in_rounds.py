@@ -65,7 +65,9 @@ def trained(setup: Setup, way: str, seed: int) -> tuple[nn.Module, list[Trouble]
     hosts = Hosts(len(shards))
     first, *others = run_virtual(hosts.run(program))
     for other in others:
-        assert all(map(torch.equal, first.state_dict().values(), other.state_dict().values())), "all have one model"
+        assert all(map(torch.equal, first.state_dict().values(), other.state_dict().values(), strict=True)), (
+            "all have one model"
+        )
     return first, hosts.told(RoundSatOut)
 
 

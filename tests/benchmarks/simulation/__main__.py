@@ -53,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
         "scenarios",
         nargs="*",
         metavar="SCENARIO",
-        type=_scenario,
+        choices=SCENARIOS,
         help="of those below; default all, round-* with --device",
     )
     add(
@@ -73,12 +73,6 @@ def _parser() -> argparse.ArgumentParser:
     peers = "interpreter of a peer that has an environment of its own, with torch, safetensors and msgspec"
     add("--python", action="append", type=_interpreter, default=[], metavar="SUBJECT=PATH", help=peers)
     return parser
-
-
-def _scenario(given: str) -> str:  # `choices` refuses an empty list in Python 3.11
-    if given not in SCENARIOS:
-        raise argparse.ArgumentTypeError(f"{given!r} is none of {', '.join(SCENARIOS)}")
-    return given
 
 
 def _accelerator(given: str) -> Accelerator | None:

@@ -68,7 +68,9 @@ class Report:
             more = [(f"wall ms on {there.device}", "ratio"), *map(there._wall, self.runs)]
             rows = [(*row, *cells) for row, cells in zip(rows, more, strict=True)]
         widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-        lines = ["  ".join((row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:]))) for row in rows]
+        lines = [
+            "  ".join((row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=True))) for row in rows
+        ]
         notes = [f"{subject}: not measured, {why}" for subject, why in self.skipped.items()]
         checks = [f"CHECK: {problem}" for problem in self.problems()]
         title = f"{self.name}: {self.scenario.about}; {self.scenario.rounds} rounds"

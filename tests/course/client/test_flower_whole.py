@@ -209,7 +209,7 @@ def main(grid, context):
     assert [each.error.code for each in failed] == codes
     assert not grid.send_and_receive([ask(one, "slow")], timeout=0.01)
     [expired] = grid.send_and_receive([ask(two, "slow", ttl=0.01)])
-    assert expired.error.code == ErrorCode.REPLY_MESSAGE_UNAVAILABLE
+    assert (expired.error.code, expired.error.reason) == (ErrorCode.UNKNOWN, "the message has expired")
     released.set()
     assert [each.content["c"]["text"] for each in grid.send_and_receive([ask(one, "again")])] == ["again"]
 """

@@ -110,7 +110,7 @@ class Fleet:
                     await self._evaluate(site, round.number + 1000 * self.era)
                 except p2pfl.SumLost:
                     assert self.stops > stops or not round.counted or self._has_edits, f"a sum is lost at {site}"
-                except (p2pfl.InvalidTree, p2pfl.TooFewMembers):
+                except p2pfl.InvalidTree, p2pfl.TooFewMembers:
                     assert self._has_edits, f"a call is refused among equal scripts, at {site}"
                 size = self._checked_size(site, size)
                 if self.is_ending:

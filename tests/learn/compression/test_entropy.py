@@ -1,6 +1,5 @@
 """Entropy coding: bytes are restored, lengths are agreed ones, and small inputs cannot expand without limit."""
 
-import importlib.util
 import sys
 import tracemalloc
 import zlib
@@ -12,13 +11,7 @@ from hypothesis import strategies as st
 from p2pfl.errors import ConfigError
 from p2pfl.learn.compression.entropy import EntropyCoder, codec
 
-INSTALLED = importlib.util.find_spec("zstandard") is not None
-NAMES = [
-    "zlib",
-    pytest.param(
-        "zstandard", marks=pytest.mark.skipif(not INSTALLED, reason="zstandard is not installed: pip install zstandard")
-    ),
-]
+NAMES = ["zlib", "zstandard"]
 
 
 def bomb(name, size):
@@ -77,15 +70,16 @@ def test_a_bomb_takes_no_memory(name):
     tracemalloc.stop()
 
 
-def test_what_ends_too_early_is_refused():
-    whole = codec("zlib").compress(bytes(1000))
+@pytest.mark.parametrize("name", NAMES)
+def test_what_ends_too_early_is_refused(name):
+    whole = codec(name).compress(bytes(1000))
     with pytest.raises(ValueError, match="do not expand to exactly"):
-        codec("zlib").expand(whole[:-1], 1000)
-    with pytest.raises(ValueError, match="no zlib data"):
-        codec("zlib").expand(zlib.compress(b"with a header"), 1000)
+        codec(name).expand(whole[:-1], 1000)
+    with pytest.raises(ValueError, match=f"no {name} data"):
+        codec(name).expand(zlib.compress(b"with a header"), 1000)
 
 
-def test_a_missing_package_is_named_with_what_installs_it(monkeypatch):
-    monkeypatch.setitem(sys.modules, "zstandard", None)  # as if it were not installed
-    with pytest.raises(ConfigError, match=r"is not installed: pip install 'zstandard>=\S+', or set entropy to zlib"):
+def test_a_python_without_zstandard_is_told_to_take_zlib(monkeypatch):
+    monkeypatch.setitem(sys.modules, "compression", None)
+    with pytest.raises(ConfigError, match="built without it; set it to zlib"):
         codec("zstandard")

@@ -153,14 +153,7 @@ async def test_the_rest_of_a_read_arrives_after_a_pause(size: int) -> None:
     assert received == messages
 
 
-async def test_a_sender_waits_even_if_writelines_never_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As before Python 3.12.9 and 3.13.2."""
-
-    def writelines(transport: Any, pieces: list[bytes]) -> None:
-        transport._maybe_pause_protocol = lambda: None
-        transport.write(b"".join(pieces))
-        del transport._maybe_pause_protocol
-
+async def test_a_sender_waits_for_a_peer_that_reads_nothing() -> None:
     async def read_nothing(request: web.BaseRequest) -> web.StreamResponse:
         ws = web.WebSocketResponse()
         await ws.prepare(request)
@@ -172,7 +165,6 @@ async def test_a_sender_waits_even_if_writelines_never_pauses(monkeypatch: pytes
     is_over = asyncio.Event()
     async with RawTestServer(read_nothing) as server, aiohttp.ClientSession() as session:
         sender = BinarySocket(await session.ws_connect(server.make_url("/")), {}, deque())
-        monkeypatch.setattr(type(sender.transport), "writelines", writelines)
         with suppress(TimeoutError):
             async with asyncio.timeout(0.2):
                 for _ in range(40):

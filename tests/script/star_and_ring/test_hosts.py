@@ -95,7 +95,7 @@ async def test_a_group_within_asyncio_leaves_the_generators_alone(hosts):
 
     models = [torch.nn.Linear(1, 1) for _ in hosts]
     before = states()
-    await all_of(*map(site, hosts, models))
+    await all_of(*map(site, hosts, models, strict=True))
     assert states() == before
 
 

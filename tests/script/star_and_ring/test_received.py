@@ -39,7 +39,7 @@ def simulated(site, setup, **more):
         try:
             async with asyncio.timeout(200), p2pfl.Group(policy=p2pfl.Policy(require=require)) as group:
                 return await site(group)
-        except (P2pflError, TimeoutError):
+        except P2pflError, TimeoutError:
             return None
 
     return p2pfl.simulate(guarded, settings={"train_seconds": 1, **settings, **more}).results

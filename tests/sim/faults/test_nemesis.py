@@ -72,7 +72,7 @@ class Beats:
             try:
                 await peer.ask(Ping())
                 self.answered.append((begun, loop.time() - begun))
-            except (LinkError, RemoteError):
+            except LinkError, RemoteError:
                 self.failed.append(loop.time())
             await asyncio.sleep(0.1)
 

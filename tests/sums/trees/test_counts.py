@@ -61,8 +61,8 @@ def draws(seed, count, most=5000):
 def test_the_total_of_weighted_ratios_has_no_bit_but_those_of_the_pooled_count(formula):
     ratio, count = FORMULAS[formula]
     for seed, (hits, rows) in enumerate(draws(0, 40)):
-        sum_ = masked_sum(list(map(ratio, hits, rows)), rows, seed=seed)
-        assert exact_total(sum_) == odd_part(sum(map(count, hits, rows)))
+        sum_ = masked_sum(list(map(ratio, hits, rows, strict=True)), rows, seed=seed)
+        assert exact_total(sum_) == odd_part(sum(map(count, hits, rows, strict=True)))
 
 
 def test_a_sum_of_ratios_that_the_script_has_weighted_is_the_pooled_count():

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from flwr.app import Context, Error, Message, Metadata, RecordDict
 from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode
@@ -33,7 +33,6 @@ from p2pfl.text import one_line
 __all__ = ["ClientRunner", "LinkGrid", "node_id", "serve"]
 
 log = logging.getLogger("p2pfl.app")
-ResultT = TypeVar("ResultT")
 _MAX_REASON = 2000  # characters of a peer
 
 
@@ -121,7 +120,9 @@ class LinkGrid(Grid):
         if self._closed:
             raise RunNotRunningException
 
-    def _submit(self, work: Callable[..., Coroutine[Any, Any, ResultT]], *arguments: object) -> Future[ResultT]:
+    def _submit[ResultT](
+        self, work: Callable[..., Coroutine[Any, Any, ResultT]], *arguments: object
+    ) -> Future[ResultT]:
         with self._lock:
             self._check_open()
             return asyncio.run_coroutine_threadsafe(work(*arguments), self._loop)
@@ -152,7 +153,7 @@ class LinkGrid(Grid):
                 self._missing(sent, ComputeError(found.reason))
         except (P2pflError, TimeoutError) as error:
             away = isinstance(error, LinkError) and not isinstance(error, RemoteProtocolError)
-            code = ErrorCode.NODE_UNAVAILABLE if away else ErrorCode.REPLY_MESSAGE_UNAVAILABLE
+            code = ErrorCode.NODE_UNAVAILABLE if away else ErrorCode.UNKNOWN
             found = Error(code, str(error) or "the message has expired")
             self._missing(sent, error)
         reply = Message(found, reply_to=_message(RecordDict(), sent.metadata))

@@ -92,7 +92,7 @@ class FlowerProject:
 def import_flower(needed_by: str) -> None:
     """Import flwr, with its telemetry and its check for updates off. Raises MissingPackage."""
     os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")  # also for the app's own processes
-    with needs_package(needed_by, "flwr>=1.40"):
+    with needs_package(needed_by, "flwr>=1.47"):
         import flwr.app  # noqa: F401, PLC0415 - an optional package
         from flwr.supercore import telemetry  # noqa: PLC0415
     telemetry.FLWR_TELEMETRY_ENABLED = "0"  # it reads the variable once, and may have been imported before

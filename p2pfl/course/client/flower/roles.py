@@ -191,7 +191,7 @@ class AppServer:
                     return await peer.ask(request)
                 except RemoteProtocolError:
                     raise
-                except (LinkError, RemoteUnready):  # it may be restarting
+                except LinkError, RemoteUnready:  # it may be restarting
                     await asyncio.sleep(_RETRY_SECONDS)
 
     async def end(self, rounds: int, *, failed: bool) -> None:

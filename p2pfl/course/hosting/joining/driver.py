@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.course.hosting.joining.listed_seats import ListedSeats
 from p2pfl.course.hosting.joining.offers import CourseText, ask_hub, ask_member, contacts, fetch_offer, store_course
@@ -23,8 +23,6 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import HostTrain, as_options
 
 __all__ = ["Joiner", "JoiningSite", "OwnCode"]
-
-ReadyT_co = TypeVar("ReadyT_co", bound=Ready, covariant=True)
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -47,7 +45,7 @@ class OwnCode:
     """Gets the final model once it is saved, on another thread. Nobody writes to it."""
 
 
-class JoiningSite(Protocol[ReadyT_co]):
+class JoiningSite[ReadyT_co: Ready](Protocol):
     """The work of one kind of site between the steps, in the order of these methods. Each may raise a UserError."""
 
     def review(self) -> Sequence[Breach]:
@@ -92,7 +90,9 @@ class Joiner:
         )
         return Offered(course, begun(self.options, self.node.id, run=course.run))
 
-    async def join(self, offered: Offered, read: Callable[[Offered], JoiningSite[ReadyT_co]]) -> ReadyT_co:
+    async def join[ReadyT_co: Ready](
+        self, offered: Offered, read: Callable[[Offered], JoiningSite[ReadyT_co]]
+    ) -> ReadyT_co:
         """Join an offered course. If the site refuses it at any step, the hub is told.
 
         `read`: reads the course for this kind of site, and refuses code that its user has not allowed.

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -48,7 +47,6 @@ __all__ = [
     "stored_first", "stored_layout", "with_own_weights",
 ]  # fmt: skip
 
-AnswerT = TypeVar("AnswerT", bound=Message)
 
 _ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
 
@@ -162,7 +160,7 @@ async def offer_model(policy: PolicyCheck, draft: CourseText, first: Callable[[]
                 clock = asyncio.get_running_loop().time
                 server.refused = lambda: None if done else limit.reschedule(clock() + _ANSWER_SECONDS)
                 return await offer_data(node, draft, None)
-    except (TimeoutError, LinkClosed, RemoteError, RunReplaced):
+    except TimeoutError, LinkClosed, RemoteError, RunReplaced:
         if server.refusal is not None:
             raise server.refusal from None
         raise
@@ -310,7 +308,7 @@ def first_from_last_round(before: StoredRun) -> FirstModel | None:
     return told.with_weights(params)
 
 
-async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:
+async def _ask[AnswerT: Message](peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:
     return await (ask_hub(peer.node, peer.id, request) if is_hub else peer.ask(request))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import orjson
@@ -50,8 +50,6 @@ __all__ = [
     "fetch_course", "fetch_from_hub", "fetch_offer", "later_state", "readable", "store_course", "stored_text",
 ]  # fmt: skip
 
-AnswerT = TypeVar("AnswerT", bound=Message)
-FoundT = TypeVar("FoundT")
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
 _ANY = ("any member",)  # in place of addresses, for a node that finds its peers itself
@@ -355,12 +353,12 @@ async def later_state(node: Node, draft: CourseText, course: CourseText) -> Cour
     return course
 
 
-async def ask_hub(node: Node, hub: str, request: Request[AnswerT]) -> AnswerT:
+async def ask_hub[AnswerT: Message](node: Node, hub: str, request: Request[AnswerT]) -> AnswerT:
     """Ask the node with the id `hub`, and again after its restart. Raises LinkClosed if it says goodbye."""
     return await _answer_of(node, hub, lambda peer: peer.ask(request))
 
 
-async def ask_member(node: Node, run: str, ask: Callable[[Peer], Awaitable[FoundT]]) -> FoundT:
+async def ask_member[FoundT](node: Node, run: str, ask: Callable[[Peer], Awaitable[FoundT]]) -> FoundT:
     """Ask the nodes of a run until one answers, beginning with those that the user has named."""
     with node.waiting("a link to a node of the course"):
         while True:
@@ -376,7 +374,7 @@ async def fetch_from_hub(node: Node, hub: str, *, drafts: bool = False) -> Cours
     return await _answer_of(node, hub, partial(_asked, drafts=drafts))
 
 
-async def _answer_of(node: Node, hub: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:
+async def _answer_of[AnswerT: Message](node: Node, hub: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:
     while True:
         with node.waiting(f"a link to {hub[:10]}, which began this run and gives the seats"):
             while not node.peer(hub).connected:

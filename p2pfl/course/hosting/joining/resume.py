@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from p2pfl.course.hosting.joining.seats import OwnSeat
 from p2pfl.course.hosting.node_process.process_options import ProcessOptions
@@ -39,8 +39,6 @@ __all__ = [
     "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "forget_votes", "interrupted", "left_behind",
     "resume_run",
 ]  # fmt: skip
-
-OpenT = TypeVar("OpenT")
 
 
 class StoredRun(NamedTuple):
@@ -84,7 +82,7 @@ class RunFiles:
     def __init__(self) -> None:
         self._held, self._opening, self._is_closed = ExitStack(), threading.Lock(), False
 
-    async def open(self, work: Callable[[ExitStack], OpenT]) -> OpenT:
+    async def open[OpenT](self, work: Callable[[ExitStack], OpenT]) -> OpenT:
         """Open something on another thread. `work` puts it on the stack at once, because its result may be lost."""
 
         def unless_closed() -> OpenT:

@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from p2pfl.course.hosting.node_process.supervisor import PASSED_ON
 from p2pfl.terminal.early_stop import exits_on_sigterm
@@ -17,12 +17,11 @@ from p2pfl.terminal.exit_codes import Exit
 
 __all__ = ["run_until_stopped"]
 
-ResultT = TypeVar("ResultT")
 
 _THREADS_SECONDS = 2.0  # for abandoned threads; with the goodbye, that stays below the 10 s after which Docker kills
 
 
-def run_until_stopped(
+def run_until_stopped[ResultT](
     main: Coroutine[Any, Any, ResultT | None], loop_factory: Callable[[], asyncio.AbstractEventLoop]
 ) -> ResultT | None:
     """`asyncio.run` for a coroutine that returns None if nothing is left to do, as after a request to stop.

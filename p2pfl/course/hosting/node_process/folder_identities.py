@@ -84,7 +84,7 @@ def _note(file: Path) -> Path:
 def _owner_of(file: Path) -> KeyOwner | None:
     try:
         return msgspec.json.decode(_note(file).read_bytes(), type=KeyOwner)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.course.hosting.node_process.contact import remembered
 from p2pfl.course.hosting.node_process.event_loop import run_until_stopped
@@ -49,7 +49,6 @@ from p2pfl.terminal.exit_codes import Exit, at_last, exit_of
 
 __all__ = ["HostProgram", "NextProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 
-OptionsT = TypeVar("OptionsT", bound=ProcessOptions)
 
 _log = logging.getLogger("p2pfl.app")
 
@@ -213,7 +212,7 @@ class Preview:
     run: Callable[[], Coroutine[Any, Any, None]]
 
 
-def run_program(
+def run_program[OptionsT: ProcessOptions](
     options: OptionsT,
     make: Callable[[OptionsT], HostProgram],
     *,

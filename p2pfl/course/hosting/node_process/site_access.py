@@ -198,7 +198,7 @@ class SiteAccess:
             self._allow.reload()
             ids = frozenset(new for old in self._allow.ids for new in self._successors.ids_of(old))
             self._looks.append(ids)
-        except (ConfigError, UntrustedPeer):  # the trust policy reports that, and a damaged file removes nobody
+        except ConfigError, UntrustedPeer:  # the trust policy reports that, and a damaged file removes nobody
             self._looks.clear()
             return
         if self._looks.count(ids) < _STEADY_LOOKS:

@@ -90,7 +90,7 @@ class DescribingPassiveParty(PassiveParty):
 
     async def surveyed(self, node: Node, columns: PartyColumns) -> None:
         own = [
-            ColumnRelevance(self._seat, column.name, list(map(BinEvidence, names, column.rows)))
+            ColumnRelevance(self._seat, column.name, list(map(BinEvidence, names, column.rows, strict=True)))
             for column, names in zip(columns.layout, columns.bin_names, strict=True)
         ]
         self.round = 1

@@ -59,7 +59,7 @@ class Adversary:
         if learner.seat in self.spec.seats:
             shard = replace(learner.training_shard, dataset=self._poison(learner.training_shard.dataset))
             clean_test = learner.measured if learner.validation is None else learner.own_test
-            values = _values(learner) | {"shard": shard, "own_test": clean_test}
+            values: dict[str, Any] = _values(learner) | {"shard": shard, "own_test": clean_test}
             return Attacker(**values, adversary=self, clean=learner.training_shard)
         if self.spec.name == "backdoor" and learner.test is not None:
             return BackdoorProbe(**_values(learner), triggered=self._trigger(learner.test.dataset))

@@ -26,7 +26,8 @@ class ComputeDecorator:
         return self._compute.examples_per_second
 
     async def run[ResultT](self, job: Job[ResultT]) -> ResultT:
-        return await self._compute.run(await self._changed(job))
+        result: ResultT = await self._compute.run(await self._changed(job))
+        return result
 
     async def run_all[ResultT](self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         return await self._compute.run_all([await self._changed(job) for job in jobs])

@@ -55,7 +55,7 @@ class OwnScale(NamedTuple):
 
     def is_far_from(self, mean: float, deviation: float) -> bool:
         """Whether pooled numbers suggest two units. The sites with the smaller numbers see that, odd or not."""
-        return deviation > _APART * self.deviation and np.hypot(mean, deviation) > _RESIZED * self.size
+        return deviation > _APART * self.deviation and float(np.hypot(mean, deviation)) > _RESIZED * self.size
 
 
 def own_scale(spec: DataSpec, name: str, values: NDArray[np.float64]) -> OwnScale | None:
@@ -64,8 +64,8 @@ def own_scale(spec: DataSpec, name: str, values: NDArray[np.float64]) -> OwnScal
         return None
     if len(values) < _ROWS or (not (values % 1).any() and len(np.unique(values)) in (2, len(values))):  # flags, ids
         return None
-    deviation = values.std()
-    size = np.hypot(values.mean(), deviation)
+    deviation = float(values.std())
+    size = float(np.hypot(values.mean(), deviation))
     if not _NARROW * size < deviation <= _TAILS * np.abs(values - np.median(values)).mean():
         return None
     # A peer names the pooled scale. By trying many, it could otherwise find this site's own to the last digit.

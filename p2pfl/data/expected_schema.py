@@ -262,7 +262,8 @@ def _shifted_flag(dataset: Dataset, own: str, kind: DataSchema, name: str) -> st
     if not 0 < mean < 2 or (kind.scaling is not None and kind.scaling.divisors[pooled] > 1):
         return ""
     cells, low = dataset.x[:, place], int(mean < 1)
-    cells = cells[~dataset.gaps[place]] if place in dataset.gaps else cells
+    if place in dataset.gaps:
+        cells = cells[~dataset.gaps[place]]  # type: ignore[index]  # torch's stubs lack numpy's arrays
     counts = [int((cells == code).sum()) for code in (low, low + 1)]
     return f"{low} and {low + 1}" if sum(counts) == len(cells) and min(counts) >= _OFTEN else ""
 
@@ -299,7 +300,7 @@ def _with_features(dataset: Dataset, kind: DataSchema) -> Dataset:
     dataset = replace(dataset.with_inputs(moved), features=kind.features, gaps=gaps, notes=(*dataset.notes, *notes))
     dataset = replace(dataset, record=dataset.record.plus(changes))
     for place, rows in gaps.items() if kind.fills else ():
-        dataset.x[rows, place] = kind.fills[place]
+        dataset.x[rows, place] = kind.fills[place]  # type: ignore[index]  # torch's stubs lack numpy's arrays
     return dataset
 
 

@@ -135,7 +135,7 @@ def idx_classes(folder: Path, labels: Bytes) -> tuple[npt.NDArray[np.int64], tup
     highest = int(numbers.max())
     if not split:
         return numbers, tuple(str(number) for number in range(highest + 1))
-    fits = numbers.min() >= 0 and highest < len(_EMNIST[split])
+    fits = int(numbers.min()) >= 0 and highest < len(_EMNIST[split])
     require(fits, f"{folder} has labels that emnist-{split} does not have; copy all four files of one data set")
     return numbers, tuple(_EMNIST[split][: highest + 1])
 

@@ -62,7 +62,8 @@ class ContinuedEpochs:
             return islice(loader, skipped, None)
         resumed = getattr(self._trainer, "get_resumed_dataloader", skip_first_batches)(loader, skipped)
         _set_epoch(resumed, epoch)
-        return iter(resumed)
+        batches: Iterator[Any] = iter(resumed)
+        return batches
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

@@ -150,7 +150,7 @@ class RecordNoise:
             self._is_stepping = self._opacus_pre_step(closure)
         except _BudgetSpent:
             return False
-        return self._is_stepping
+        return bool(self._is_stepping)
 
     def _add_noise(self) -> None:
         optimizer = self._optimizer

@@ -173,7 +173,7 @@ class NarrowGrid:
         steps, spare = self._singles[:, : piece.size]
         np.multiply(changes, self._signs[: piece.size], out=steps)
         steps *= factor / math.sqrt(piece.block)
-        steps = _rotated(steps, spare, piece.block)
+        steps = np.asarray(_rotated(steps, spare, piece.block), np.float32)
         steps += dither
         digits = self._digits[: self._lanes * len(words)]
         digits[: piece.size] = np.rint(steps, out=steps)

@@ -79,10 +79,11 @@ def arm_features(settings: ArmSettings, seed: int) -> Matrix:
 def posterior_draw(features: Matrix, gains: Matrix, rng: np.random.Generator) -> Matrix:
     """Draw weights, given the features of the tried arms as rows, and their gains. The gains are standardised."""
     scaled = (gains - gains.mean()) / (gains.std() or 1.0) if len(gains) else gains
-    prior = rng.normal(size=features.shape[1])
+    prior = rng.normal(size=len(features.T))
     missed = scaled - features @ prior - rng.normal(0, math.sqrt(_NOISE), len(gains))
     # Correcting a draw from the prior gives the same distribution, and needs a matrix only as large as the trials.
-    return prior + features.T @ np.linalg.solve(features @ features.T + _NOISE * np.eye(len(gains)), missed)
+    drawn: Matrix = prior + features.T @ np.linalg.solve(features @ features.T + _NOISE * np.eye(len(gains)), missed)
+    return drawn
 
 
 class DrawRelay(Seatwise):

@@ -107,7 +107,7 @@ class TableRun:
         if not self.classes:
             return len(outputs), _metrics(("rmse", "mae", *wanted), outputs, found.targets[:, 0])
         own = [*["auc"] * (len(self.classes) == len(np.unique(found.targets)) == 2), *wanted]
-        loss = -log_chances(outputs)[np.arange(len(outputs)), found.targets].mean()
+        loss = -log_chances(outputs)[np.arange(len(outputs)), found.targets.astype(np.int64)].mean()
         usual = {"loss": float(loss), "accuracy": found.value("accuracy")}
         return len(outputs), {**usual, **_metrics(own, outputs, found.targets)}
 

@@ -50,7 +50,8 @@ class ForestGuide:
         places = np.array([coordinates(self._space, point) for point in points])
         guesses = np.array([tree.predict(places) for tree in forest.estimators_])
         beliefs = zip(guesses.mean(0), guesses.std(0), strict=True)
-        return points[int(np.argmax([expected_improvement(mean, spread, ranks.max()) for mean, spread in beliefs]))]
+        best = float(ranks.max())
+        return points[int(np.argmax([expected_improvement(mean, spread, best) for mean, spread in beliefs]))]
 
 
 def expected_improvement(mean: float, spread: float, best: float) -> float:

@@ -118,7 +118,8 @@ class ImageReader:
         black, white = self._spec.image_range
         stored = np.asarray(image)
         self._losses[_CLIPPED] += bool(stored.min() < black or stored.max() > white)
-        return ((values - np.float32(black)) / np.float32(white - black)).clip(0, 1)
+        scaled: _Floats = ((values - np.float32(black)) / np.float32(white - black)).clip(0, 1)
+        return scaled
 
     def _on_white(self, image: Any) -> Any:
         """An image of 8 bits in the mode that the model takes."""

@@ -170,7 +170,7 @@ def _computed(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
         require(fits, "has numbers where it needs dates; write a date in quotes, like '2024-01-31'")
     keeps_dates = kind in ("Add", "pmin", "pmax", "floor", "as.Date")
     date = any(dates) if keeps_dates else kind == "Sub" and dates == [True, False]
-    return SiteColumn(np.where(np.isnan(cells).any(0), np.nan, _OF_NUMBERS[kind](*cells)), date=date)
+    return SiteColumn(np.where(np.isnan(np.array(cells)).any(0), np.nan, _OF_NUMBERS[kind](*cells)), date=date)
 
 
 def _joined(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:

@@ -68,13 +68,13 @@ def of_nodes(
     assert dataset.edges is not None, "it is a graph"
     edges, holders = dataset.edges, holders_of_nodes(dataset, spec, clients, seed, places)
     rng, common = np.random.default_rng([seed, _STREAM]), torch.zeros(len(holders), dtype=torch.bool)
-    common[rng.permutation(len(holders))[: round(spec.overlap * len(holders))]] = True
+    common[torch.tensor(rng.permutation(len(holders))[: round(spec.overlap * len(holders))])] = True
     among = rng.permutation(np.flatnonzero(common[edges].all(0)))
     lost = np.array_split(among[: round(spec.drop_edges * len(among))], clients)
     whole, parts, kept = linked(dataset), [], torch.zeros(edges.shape[1], dtype=torch.bool)
     for client in range(clients):
         held, known = common | (holders == client), torch.ones_like(kept)
-        known[lost[client]] = False
+        known[torch.tensor(lost[client])] = False
         parts.append(_subgraph(whole, held, edges[:, known], edges[:, ~known]))
         kept |= held[edges].all(0)
     share = 1 - float(kept.float().mean()) if len(kept) else 0.0

@@ -64,7 +64,7 @@ def with_former_validation(training: Shard, validation: Shard) -> tuple[Shard, S
     if np.array_equal(held, drawn):
         return training, validation
     changed = f"{training.dataset.name} has changed since this run began"
-    require(0 < held.sum() < len(held), f"{changed}, and partition.holdout cannot divide the rest fairly; {_MEND}")
+    require(0 < int(held.sum()) < len(held), f"{changed}, and partition.holdout cannot divide the rest fairly; {_MEND}")
     return whole.take(~held), whole.take(held)
 
 

@@ -142,7 +142,8 @@ class PartitionReport:
         """(clients,) effective classes; 0 for a client without examples."""
         shares = self._shares()
         entropies = -(shares * np.log(np.where(shares > 0, shares, 1.0))).sum(1)
-        return np.where(self.counts > 0, np.exp(entropies), 0.0)
+        classes: Floats = np.where(self.counts > 0, np.exp(entropies), 0.0)
+        return classes
 
     def _shares(self) -> Floats:
         return self.histogram / np.maximum(self.counts, 1)[:, None]

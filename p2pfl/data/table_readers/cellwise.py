@@ -105,7 +105,7 @@ def _unlisted_use(grid: Grid, name: str, spec: DataSpec) -> ColumnUse:
         return ColumnUse("text") if _are_most(int(named), written.texts) else use
     has_names = written.declared.is_truth and written.declared.kind == "categories"
     has_names |= grid.columns[name].dtype in (pl.Enum, pl.Categorical)
-    words = written.texts.str.to_lowercase().is_in(list(_TRUTHS)).sum()
+    words = int(written.texts.str.to_lowercase().is_in(list(_TRUTHS)).sum())
     numbers = np.isfinite(_quantities(name, written, use, spec, grid.separator).column.cells).sum() - words
     return ColumnUse("text") if has_names or _are_most(written.texts.count() - int(numbers), written.texts) else use
 

@@ -248,7 +248,8 @@ def _numbers(cells: pl.Series) -> Floats:
 
 def _year(numbers: Floats, digits: Floats) -> Floats:
     whole = numbers + np.where(numbers < _PIVOT, 2000, 1900)
-    return np.select([digits == 4, digits == 2], [numbers, whole], np.nan)
+    years: Floats = np.select([digits == 4, digits == 2], [numbers, whole], np.nan)
+    return years
 
 
 def _days(year: Floats, month: Floats, day: Floats) -> Floats:
@@ -267,4 +268,5 @@ def _time(parts: pl.DataFrame) -> Floats:
     known = hour <= np.where(half == "", 24, 12)
     hour = np.where(half == "", hour, hour % 12 + 12 * (half == "p"))
     offset = np.where((parts["sign"] == "-").fill_null(value=False).to_numpy(), -1, 1) * (60 * east + more)
-    return np.where(known, (60 * (60 * hour + minute - offset) + seconds) / _SECONDS, np.nan)
+    days: Floats = np.where(known, (60 * (60 * hour + minute - offset) + seconds) / _SECONDS, np.nan)
+    return days

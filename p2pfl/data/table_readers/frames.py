@@ -56,8 +56,8 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
 
 
 def _divided(dataset: Dataset, trains: npt.NDArray[np.bool_]) -> Dataset:
-    rows = torch.arange(len(dataset.x))
-    return replace(dataset, train_indices=rows[trains], test_indices=rows[~trains])
+    rows, mask = torch.arange(len(dataset.x)), torch.tensor(trains)
+    return replace(dataset, train_indices=rows[mask], test_indices=rows[~mask])
 
 
 def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:

@@ -40,7 +40,7 @@ def read_parquet(content: bytes) -> pl.DataFrame:
 
 def _is_cut_off(column: pl.Series) -> bool:
     """Whether polars has read INT96 times as nanoseconds, and given the largest number to those that do not fit."""
-    return column.dtype == pl.Datetime("ns") and column.to_physical().max() == (1 << 63) - 1
+    return column.dtype == pl.Datetime("ns") and bool(column.to_physical().max() == (1 << 63) - 1)
 
 
 @contextmanager

@@ -141,4 +141,4 @@ def _owners(columns: Sequence[str], wanted: Mapping[str, Sequence[str]], parties
 
 def _evenly(columns: Sequence[str], parties: int) -> dict[str, int]:
     pieces = np.array_split(np.arange(len(columns)), parties)
-    return {columns[place]: seat for seat, piece in enumerate(pieces) for place in piece}
+    return {columns[place]: seat for seat, piece in enumerate(pieces) for place in piece.tolist()}

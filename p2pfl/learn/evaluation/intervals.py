@@ -122,7 +122,10 @@ def _effect(found: Predictions, by: str) -> float:
     mean = float(parts.mean())
     variance = mean * mean if by == "rmse" else mean * (1 - mean)
     if _fewest(found, by, clusters) < (2 if timed else _FEWEST) or not variance > 0:
-        return largest_effect(clusters, 1 / np.bincount(y)[y] if by == "auc" else np.ones(rows))
+        if by != "auc":
+            return largest_effect(clusters, np.ones(rows))
+        labels = y.astype(np.int64)
+        return largest_effect(clusters, 1 / np.bincount(labels)[labels])
     trials = trials_of(by, METRICS[by].totals(found.outputs, y), rows)
     effect, signed = _error_of_mean(parts, clusters) ** 2 * trials / variance, _signed_errors(found)
     steady = _error_of_mean(signed, clusters) ** 2 * rows / (signed.var(ddof=1) or 1.0)

@@ -142,7 +142,7 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
         for side in (said == each, said != each) if least > 1 else ():  # a group across them would show as a difference
             bins[side] = _merged(bins[side], keys[side], least)
         counts += [definitions.tally(bins, y == each).ravel()]
-    return np.concatenate([[rows, failed], *counts], dtype=np.float64)
+    return np.concatenate([np.array([rows, failed]), *counts], dtype=np.float64)
 
 
 def merged_classes(found: Predictions, persons: Keys, least: int) -> Keys:

@@ -55,7 +55,7 @@ class Metric:
         return self.exact(outputs, targets) if self.exact else self.value(self.totals(outputs, targets))
 
 
-def class_counts(logits: Floats, y: Targets) -> Floats:
+def class_counts(logits: Floats | np.typing.NDArray[np.bool_], y: Targets) -> Floats:
     """(3, classes) the rows that have each class, those for which it is predicted, and those with both."""
     said = logits.argmax(axis=1)
     return np.array([np.bincount(each, minlength=logits.shape[1]) for each in (y, said, said[said == y])], np.float64)

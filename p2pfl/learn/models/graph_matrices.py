@@ -49,7 +49,7 @@ class SparseMatrix:
         return changed
 
     def __matmul__(self, dense: Tensor) -> Tensor:
-        product: Tensor = _SparseProduct.apply(dense, self)  # type: ignore[no-untyped-call]  # torch has no types here
+        product: Tensor = _SparseProduct.apply(dense, self)
         return product
 
     def times(self, dense: Tensor) -> Tensor:

@@ -61,10 +61,11 @@ class _QuantizedLinear(nn.Module):
         row = torch.Size((1, self.shape.numel()))  # a block may span two rows of the matrix
         state = functions.QuantState(self.scales, row, blocksize=_BLOCK, quant_type=self.form, dtype=dtype)
         found = functions.dequantize_4bit(self.weight, state)
-        return found.view(self.shape)
+        matrix: Tensor = found.view(self.shape)
+        return matrix
 
     def forward(self, inputs: Tensor) -> Tensor:
-        outputs: Tensor = _QuantizedProduct.apply(inputs, self)  # type: ignore[no-untyped-call]  # torch's
+        outputs: Tensor = _QuantizedProduct.apply(inputs, self)
         return outputs if self.bias is None else outputs + self.bias
 
 

@@ -43,7 +43,8 @@ class _DecoderLayer(nn.Module):
         queries, keys, values = (part.transpose(1, 2) for part in parts)
         attended = functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
         states = states + self.merge(attended.transpose(1, 2).flatten(2))
-        return states.add(self.perceptron(states))
+        following: Tensor = states.add(self.perceptron(states))
+        return following
 
 
 class Transformer(nn.Module):

@@ -116,7 +116,7 @@ class _Layer:
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002 - nn.Linear has this name
         if _transformed(input.device.type):
             return nn.functional.linear(input, self.weight, self.bias)
-        outputs: Tensor = _Linear.apply(input, self.weight, self.bias, self)  # type: ignore[no-untyped-call]  # torch's
+        outputs: Tensor = _Linear.apply(input, self.weight, self.bias, self)
         return outputs
 
     def update(self) -> None:

@@ -149,7 +149,7 @@ def _neighbourhood(host: str) -> tuple[str, bool]:
         address = ipaddress.ip_address(host)
     except ValueError:
         return host, host == ""  # the peer of a Unix socket has no address
-    if address.version == 6 and not address.is_loopback:
+    if isinstance(address, ipaddress.IPv6Address) and not address.is_loopback:
         if address.ipv4_mapped is not None:
             return _neighbourhood(str(address.ipv4_mapped))
         return str(ipaddress.ip_network((address.packed, 64), strict=False)), False

@@ -156,7 +156,7 @@ class _NetworkPredictor(Predictor):
         examples = new_examples(source, trained)
         if trained.kind.sizes and not examples.whole.any():
             return PredictedRows(examples.cells, {"predicted": []}, examples.whole, examples.notes)
-        outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[examples.whole])
+        outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[torch.tensor(examples.whole)])
         return PredictedRows(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
 
     def evaluate(self, asked: Scoring) -> Measured:
@@ -221,7 +221,8 @@ class _SitesPredictor(_NetworkPredictor):
             rows, outputs = self._predicted(asked.data)
             tell_notes(rows.notes)
             require(len(outputs) > 0, "the data have no row that the model can be applied to")
-            x, y = rows.x[rows.whole], ratings_of(Path(asked.data), rows)[rows.whole]
+            whole = torch.tensor(rows.whole)
+            x, y = rows.x[whole], ratings_of(Path(asked.data), rows)[whole]
         else:
             setup, parts = self._setup(first.config), []
             for seat, trained in self._sites.items():
@@ -249,7 +250,7 @@ class _SitesPredictor(_NetworkPredictor):
             if (own := rows.whole & (homes == 1)).any():
                 outputs[own] = outputs_of(self._sites[seat], rows.x[own]).flatten()
                 x[own] = self._of_all(seat, rows.x[own])
-        return replace(first, x=x, whole=homes == 1, notes=tuple(notes)), outputs[homes == 1]
+        return replace(first, x=x, whole=homes == 1, notes=tuple(notes)), outputs[torch.tensor(homes == 1)]
 
     def _of_all(self, seat: int, x: Tensor) -> Tensor:
         """The pairs of a site, with numbers for its users that no other site has."""

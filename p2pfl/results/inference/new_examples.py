@@ -192,7 +192,8 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
     kind, path = trained.kind, Path(source).expanduser()
     if kind.sizes:
         pairs = _pairs(path, trained)
-        return _tested(trained, pairs.x[pairs.whole], ratings_of(path, pairs)[pairs.whole]), pairs.notes
+        whole = torch.tensor(pairs.whole)
+        return _tested(trained, pairs.x[whole], ratings_of(path, pairs)[whole]), pairs.notes
     found = _rows_of_hub(source, trained, labelled=True)
     if found is None and is_table(path) and kind.features:
         with within_memory(path):

@@ -216,8 +216,8 @@ class ClientStages(ClientOutcomes):
 
     async def own_answer[ReplyT: Message](self, node: Node, work: Coroutine[Any, Any, ReplyT]) -> ReplyT:
         """Run the server's own client within `first` of `gather`. If it is given up, it works on like any other."""
-        self._own_work = node.spawn(work)
-        return await asyncio.shield(self._own_work)
+        self._own_work = task = node.spawn(work)
+        return await asyncio.shield(task)
 
     async def _own_part(self, node: Node, round: int, watch: StragglerWatch, work: Callable[[], Awaitable[int]]) -> int:
         """The server's part of a stage. If that keeps hanging, it is asked less and less often, like any client."""

@@ -60,7 +60,7 @@ class _Copy(Packer):
             self.faults += math.isnan(value)
         elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "fV" and not value.dtype.names:
             self.has_floats = True
-            self.faults += int(np.count_nonzero(~np.isfinite(value)))
+            self.faults += int(np.count_nonzero(~np.isfinite(np.asarray(value))))
         elif is_torch(value) and value.is_floating_point():
             from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
 

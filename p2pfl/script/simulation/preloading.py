@@ -149,7 +149,8 @@ def _watch_identity() -> list[object]:
             return found
 
         def __iter__(self) -> Iterator[str]:
-            return iter(self[:])
+            words: Iterator[str] = iter(self[:])
+            return words
 
     os.environ.__class__ = WatchedEnvironment
     sys.argv = WatchedArguments(sys.argv)

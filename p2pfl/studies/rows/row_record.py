@@ -288,7 +288,7 @@ def row_sets(config: Config[Any], table: SiteTable, min_rows: int) -> RowSets:
 def _complete_rows(config: Config[Any], used: SiteTable) -> _Mask:
     rows = np.ones(len(used), bool)
     if config.shape.result in ("coefficients", "hazards") or config.data.missing == "drop":
-        rows &= ~np.isnan([each.cells for each in used.columns.values()]).any(0)
+        rows &= ~np.isnan(np.array([each.cells for each in used.columns.values()])).any(0)
     if weight := config.shape.settings.weight:
         rows &= used.numbers(weight) > 0
     return rows
@@ -328,7 +328,7 @@ def _groups(column: SiteColumn) -> Counts:
     known, cells = ~np.isnan(column.cells), column.cells
     if column.values is None and known.any():
         values, counts = np.unique(cells[known], return_counts=True)
-        cells = (cells == values[counts.argmax()]) * (2 * counts.max() >= counts.sum())
+        cells = (cells == values[counts.argmax()]) * float(2 * counts.max() >= counts.sum())
     return np.where(known, cells, -1).astype(np.int64)
 
 

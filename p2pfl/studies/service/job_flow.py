@@ -186,7 +186,7 @@ class JobFlow:
             if not ruling.is_held(record):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                notes = ruling.notes(record) | {"terms": terms, "approved_rows": ruling.rows}
+                notes: dict[str, Any] = ruling.notes(record) | {"terms": terms, "approved_rows": ruling.rows}
                 self.say(record, "yes", key=review.key, needs=needs, **notes)
             else:
                 self._ask(record, ruling, terms=terms, objections=ruling.texts)

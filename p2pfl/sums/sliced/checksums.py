@@ -116,7 +116,7 @@ class RunningChecksum:
     def checksum(self) -> bytes:
         dtype = self._sums.dtype
         factors = np.arange(1, 2 * COLUMNS, 2, dtype=dtype)
-        return np.add.reduceat(self._sums * factors, _lane_starts(self._length), dtype=dtype).tobytes()
+        return bytes(np.add.reduceat(self._sums * factors, _lane_starts(self._length), dtype=dtype))
 
 
 def _lane_starts(entries: int) -> Vector:

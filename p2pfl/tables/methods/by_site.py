@@ -55,7 +55,8 @@ class FittedBySite(PreparedMethod):
         """The model of a site's own rows, if they allow one."""
         own = matches([*(each.name for each in design.features), *self._roles.values()], table.columns)
         table = replace(table, columns={name: table.columns[mine] for name, mine in own.items()})
-        changes = {key: each for key, each in _ALONE.items() if hasattr(self.settings, key)} | {"errors": errors}
+        changes = {key: each for key, each in _ALONE.items() if hasattr(self.settings, key)}
+        changes["errors"] = errors
         settings = replace(self.settings, **changes)
         method = PreparedMethod(cast("Any", type(self.learner))(settings), settings, self.data, self.seed)
         try:

@@ -158,7 +158,7 @@ class _CompleteRows:
     def of(cls, design: Design, table: SiteTable) -> _CompleteRows:
         cells, labels = design.cells(table), design.labels(table)
         roles = {role: design.column(role, table) for role in design.roles}
-        missing = np.isnan([*cells, *roles.values(), labels])
+        missing = np.isnan(np.array([*cells, *roles.values(), labels]))
         used = np.asarray(~missing.any(0) & (roles.get("weight", 1.0) > 0))
         roles = {role: column[used] for role, column in roles.items()}
         return cls(used, missing.sum(1)[:-1], [each[used] for each in cells], labels[used], roles)
@@ -234,7 +234,7 @@ class RegressionLearner(OutcomeLearner):
             return own
         if persons is not None:
             census[OF_PERSONS] = np.array([persons_in(table.persons, np.asarray(~used))])
-        return Summand({**own.counts, **census, "missing": [*complete.missing, (~used).sum()]}, own.reals)
+        return Summand({**own.counts, **census, "missing": [*complete.missing, int((~used).sum())]}, own.reals)
 
     def design_key(self, question: bytes) -> bytes:
         """See DesignedMethod. The census settles the terms."""

@@ -56,7 +56,7 @@ def level_summand(asked: Enquiry, table: SiteTable, *, complete: bool = False) -
     if len(own) != len(asked.columns):
         raise CourseError("the question is about columns that this site does not have")
     if complete:
-        has_gap = np.isnan([column.cells for column in table.columns.values()]).any(0)
+        has_gap = np.isnan(np.array([column.cells for column in table.columns.values()])).any(0)
         table = table.take(np.flatnonzero(~has_gap))
     counts = {}
     for column in asked.columns:

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -240,7 +241,7 @@ class TreeLearner(TableLearner):
         task, _ = _task_of(growth.history[0])
         rounds = [msgspec.msgpack.decode(each, type=GrownTrees) for each in growth.finished]
         design = msgspec.structs.replace(task.design.changed(Feature.bare), label=task.label.unbounded())
-        fields = msgspec.structs.asdict(task) | {"design": design}
+        fields: dict[str, Any] = msgspec.structs.asdict(task) | {"design": design}
         model = TreeEnsemble(**fields, rounds=rounds, grown=growth.grown, quality=_quality(task, total))
         return msgspec.json.encode(model)
 

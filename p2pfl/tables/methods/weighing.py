@@ -57,7 +57,7 @@ def weighted_summand(asked: Enquiry, table: SiteTable, by: str, weight: str) -> 
     both = weights, loads_of(weights, chosen.persons)
     if asked.stage == "products":
         sums = [exact_sum(each[groups == at], weight) for each in (*both, weights**2) for at in range(asked.size)]
-        return Summand({OF_DROPPED: [dropped.sum(), persons_in(table.persons, dropped)]}, {_OF_WEIGHTS: sums})
+        return Summand({OF_DROPPED: [int(dropped.sum()), persons_in(table.persons, dropped)]}, {_OF_WEIGHTS: sums})
     if asked.weight_units is None:
         raise CourseError("the question lacks the units of the weights")
     whole = [np.ceil(each / unit) for each, unit in zip(both, asked.weight_units, strict=True)]

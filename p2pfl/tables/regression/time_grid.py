@@ -73,14 +73,14 @@ class TimeGrid(Struct, frozen=True):
         """The upper edges of cells, in steps."""
         if not self.parts:
             return np.asarray(cells, np.float64)
-        doublings, part = np.divmod(np.subtract(cells, _USUAL_CELLS), self.parts)
+        doublings, part = np.divmod(np.asarray(cells) - _USUAL_CELLS, self.parts)
         return np.where(doublings < 0, cells, np.ldexp(_USUAL_CELLS * (1 + part / self.parts), doublings))
 
     def cells(self, times: Numbers) -> Counts:
         """The cell of each time."""
         return np.searchsorted(self._steps(np.arange(self.size - 1)), times / self.step - _SLACK)
 
-    def time(self, cell: int) -> float:
+    def time(self, cell: int | np.integer) -> float:
         """The upper edge of a cell."""
         return float(f"{self._steps(cell) * self.step:.12g}")
 

@@ -106,7 +106,7 @@ def ranking_totals(risks: Numbers, roles: Mapping[str, Numbers], events: Numbers
     """The `concordance_totals` of the pairs that are at risk together in one stratum. Weights do not count."""
     if not any(role == "entry" or is_stratum(role) for role in roles):
         return concordance_totals(risks, roles["time"], events)
-    known = ~np.isnan([risks, events, *roles.values()]).any(0) & (roles.get("entry", -1.0) < roles["time"])
+    known = ~np.isnan(np.array([risks, events, *roles.values()])).any(0) & (roles.get("entry", -1.0) < roles["time"])
     rows, risks = FollowUp({role: each[known] for role, each in roles.items()}, events[known]), risks[known]
     cases = np.array([risks, rows.end, rows.events])[:, rows.events]
     waiting = np.column_stack([cases, [risks, rows.first, 0 * risks]])  # each row, as if censored when it enters

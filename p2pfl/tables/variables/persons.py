@@ -63,4 +63,4 @@ def backed(rows: ArrayLike, persons: ArrayLike, least: int) -> Counts:
     >>> backed([0, 90, 90], [0, 3, 10], 10).tolist()
     [0, 1, 90]
     """
-    return np.where(np.less(persons, least), np.minimum(rows, 1), rows)
+    return np.where(np.asarray(persons) < least, np.minimum(rows, 1), rows)

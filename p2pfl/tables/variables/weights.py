@@ -41,7 +41,7 @@ def loads_of(weights: Numbers, persons: Persons) -> Numbers:
 
 def dominated(weights: ArrayLike, loads: ArrayLike, least: int) -> NDArray[np.bool_]:
     """Whether Kish's effective size is below half of `least`, for each total of weights and of `loads_of`."""
-    return np.asarray((np.square(weights) < np.multiply(least / 2, loads)) & (least > 1))
+    return np.asarray((np.asarray(weights) ** 2 < least / 2 * np.asarray(loads)) & (least > 1))
 
 
 def check_spread(weights: ArrayLike, loads: ArrayLike, least: int) -> None:

@@ -170,7 +170,7 @@ async def summed(own: Floats, hosts: Sequence[int], ask: Ask) -> Floats:
     answers = await ask(dict.fromkeys(hosts, np.zeros((0, len(own)), np.int64)))
     for seat, scores in answers.items():
         _check(seat, scores, own.shape)
-    return np.sum([own, *answers.values()], axis=0)  # type: ignore[no-any-return]  # numpy's stubs say Any
+    return np.sum([own, *answers.values()], axis=0)
 
 
 async def walked(trees: Trees, x: Array, ask: Ask) -> Floats:

@@ -119,7 +119,8 @@ class TreeActiveParty(ActiveParty):
         missing = np.unpackbits(array_of(answer.missing, np.uint8, rows=-(-bins.size // 8)), count=bins.size)
         if bins.ndim != 2 or not bins.size or bins.max() >= self._rules.bins:
             raise RemoteProtocolError(f"a party sent other bin numbers than {self._rules.bins} bins have")
-        return np.where(missing.reshape(bins.shape), self._rules.bins, bins.astype(np.int64))
+        numbers: Integers = np.where(missing.reshape(bins.shape), self._rules.bins, bins.astype(np.int64))
+        return numbers
 
     def _layout(self, columns: int, missing: bool) -> BinLayout:
         return BinLayout([ColumnBins(self._rules.bins, missing)] * columns)
@@ -165,7 +166,7 @@ class TreeActiveParty(ActiveParty):
         await self.ask(node, asked)
         return all(each.owner in (0, *self.present) for tree in trees for each in tree)
 
-    async def _grow(self, node: Node, output: int, derivatives: Integers) -> tuple[Floats, list[_Split]]:
+    async def _grow(self, node: Node, output: int, derivatives: Integers) -> tuple[np.ndarray, list[_Split]]:
         """Grow one tree. Returns the value of each row's leaf, and the splits."""
         tree, inner = self.round * self._grove.outputs + output, self._grove.inner
         # a ciphertext has room for derivatives up to 1, so larger ones lose low bits; likewise without encryption

@@ -203,7 +203,7 @@ def main(grid, context):
         replies |= {each.metadata.reply_to_message_id: each for each in grid.pull_messages(ids)}
     found = [(replies[each].metadata.src_node_id, dict(replies[each].content["c"])) for each in ids]
     assert found == [(one, {"text": "a", "raw": b"\\0\\xff"}), (two, {"text": "b", "raw": b"\\0\\xff"})]
-    assert not grid.pull_messages(ids)
+    assert not grid.pull_messages(message_ids=ids) and not grid.pull_messages()
     failed = grid.send_and_receive([ask(one, "", "query.refuse"), ask(one, "", "query.other"), ask(99, "")])
     codes = [42, ErrorCode.CLIENT_APP_RAISED_EXCEPTION, ErrorCode.NODE_UNAVAILABLE]
     assert [each.error.code for each in failed] == codes

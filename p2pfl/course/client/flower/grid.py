@@ -93,10 +93,14 @@ class LinkGrid(Grid):
             ids.append(metadata.message_id)
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+    def pull_messages(
+        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
+    ) -> Iterable[Message]:
+        """Both arguments mean the same. Without either, it gives all replies that have come."""
+        wanted = message_ids if reply_to_message_ids is None else reply_to_message_ids
         with self._lock:
             self._check_open()
-            known = [each for each in dict.fromkeys(message_ids) if each in self._sent]
+            known = [each for each in dict.fromkeys(self._sent if wanted is None else wanted) if each in self._sent]
             return [self._reply(self._sent.pop(each)) for each in known if self._sent[each].reply.done()]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:

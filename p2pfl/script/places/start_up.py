@@ -39,14 +39,12 @@ def adopt_command_defaults() -> None:
 
 
 def prefer_uvloop() -> None:
-    """Make each new event loop with uvloop, unless that is not installed or the program has chosen a policy."""
+    """Make each new event loop with uvloop, if it is installed. A `loop_factory` still makes its own."""
     import asyncio  # noqa: PLC0415 - each `import p2pfl` loads this module
 
     try:
         import uvloop  # noqa: PLC0415 - optional
     except ModuleNotFoundError:
         return
-    policy = asyncio.get_event_loop_policy()
-    if type(policy) is asyncio.DefaultEventLoopPolicy:
-        # uvloop's own policy would forget a loop that is set, and make none in `asyncio.get_event_loop`.
-        policy.new_event_loop = uvloop.new_event_loop  # type: ignore[method-assign]  # only of this object
+    # Policies end with Python 3.16, and nothing else reaches a script's `asyncio.run`, which uses the second name.
+    asyncio.new_event_loop = asyncio.events.new_event_loop = uvloop.new_event_loop

@@ -11,7 +11,8 @@ from p2pfl.script.places.start_up import LOOP, loop_environment
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
-import asyncio, os, sys
+import asyncio, os, sys, warnings
+warnings.simplefilter("error", DeprecationWarning)
 if "bare" in sys.argv:
     sys.modules["uvloop"] = None
 import p2pfl
@@ -20,7 +21,7 @@ from p2pfl.script.blocking import LoopThread
 async def own():
     return asyncio.get_running_loop()
 
-loops = [asyncio.get_event_loop(), asyncio.run(own()), LoopThread().loop]
+loops = [asyncio.new_event_loop(), asyncio.run(own()), LoopThread().loop]
 print("loops:", *{type(loop).__module__.partition(".")[0] for loop in loops}, os.environ.get("P2PFL_LOOP"))
 """
 

@@ -261,7 +261,7 @@ def _goes_on(folder: RunFolder, more: Callable[[], bool] | None) -> bool:
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
     """The function that makes the event loop with this name."""
     if name == "asyncio":
-        return asyncio.DefaultEventLoopPolicy().new_event_loop  # a script's policy may make uvloop's
+        return asyncio.EventLoop  # In a script, `new_event_loop` may make uvloop's.
     import uvloop  # noqa: PLC0415 - only hosts use it, and some platforms lack it
 
     return uvloop.new_event_loop

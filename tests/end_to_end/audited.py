@@ -5,6 +5,7 @@ It unpickles nothing, runs no code but what is installed, starts no process, and
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
 import os
 import sys
@@ -18,7 +19,8 @@ from p2pfl.cli.main import run
 from p2pfl.course.catalogue import ALGORITHMS
 
 ROOTS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
-ANNOTATIONS = (inspect.__file__, typing.__file__)  # evaluate those of installed classes when they are first needed
+# They evaluate the annotations of installed classes when those are first needed.
+ANNOTATIONS = (annotationlib.__file__, inspect.__file__, typing.__file__)
 STARTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork", "os.forkpty")
 
 

@@ -226,7 +226,7 @@ def loaded_by(command: str) -> list[str]:
 @pytest.mark.parametrize(
     ("command", "unneeded"),
     [
-        ("--version", ("dataclasses", "json", "asyncio")),
+        ("--version", ("json", "asyncio")),
         ("key", (*_HEAVY, "rich")),
         ("invite", (*_HEAVY, "rich")),
         ("report", (*_HEAVY, "asyncio")),

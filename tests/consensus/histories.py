@@ -127,7 +127,8 @@ class Histories:
         return machine
 
     def _react(self, number, fact):
-        machine = deepcopy(self._machines[number])
+        signer = self._machines[number]._signer
+        machine = deepcopy(self._machines[number], {id(signer): signer})  # It cannot be copied, and only signs here.
         seat, kind, details = self._facts[fact]
         others = [member for member in MEMBERS if member.seat != seat]
         if kind == "restart":

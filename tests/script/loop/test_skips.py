@@ -245,7 +245,7 @@ async def test_a_site_is_deployed_anew_with_another_rate(topology, is_named, sto
         script.rates.clear()
         hosts.start(0, script)
         succeeded(await hosts.outcomes())
-    assert script.rates[:2] == [(1, 4), (2, 2)]
+    assert list(dict.fromkeys(script.rates))[:2] == [(1, 4), (2, 2)]  # The round of the restart may be tried twice.
 
 
 # -- bad batches -------------------------------------------------------------------------------------------------------

@@ -30,10 +30,11 @@ ENVIRONMENT = {
 
 def check_message(stack, folder):
     outcome = run_sites(stack, stack.options, folder)
-    lines = [line for site in outcome.messages for line in site]
+    stops = [[line for line in site if "holds its value back" not in line] for site in outcome.messages]  # of others
+    lines = [line for site in stops for line in site]
     assert all(re.search(stack.message, line) for line in lines), f"other messages than expected: {lines}"
-    assert outcome.has_finished, "a site has failed"
-    assert all(len(site) == 1 for site in outcome.messages), f"not one warning at each site: {outcome.messages}"
+    assert not outcome.has_finished, "the sites have trained on"
+    assert all(len(site) == 1 for site in stops), f"not one stop at each site: {outcome.messages}"
     return lines[0]
 
 

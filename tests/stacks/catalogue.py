@@ -18,7 +18,7 @@ class Stack:
     ranks: tuple[int, ...] = (1, 1, 1)
     tolerance: float = FLOAT32
     message: str = ""
-    """A pattern for the warning that each site must get."""
+    """A pattern for the error with which each site must stop."""
     cure: dict = field(default_factory=dict)
     """The options with which the script then follows that message."""
     has_own_environment: bool = False

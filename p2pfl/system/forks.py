@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 __all__ = ["abandon", "forks_delayed", "handle_signals", "is_dropped", "keep_from_children", "keep_loop_from_children"]
 
+_PARENTS_LOOP = "this event loop belongs to the parent process; end a forked child with os._exit"
+
 
 @dataclass(slots=True)
 class _Descriptor:
@@ -178,6 +180,7 @@ def _drop_loops() -> None:
             continue
         loop.run_forever = _refuse_to_run
         loop.close = lambda: None
+        loop.set_exception_handler(_leave_loop)
         _drop_epoll(loop)
         signal.set_wakeup_fd(-1)  # or the child's signals would reach the user's handlers on the parent's loop
         for name in ("_ssock", "_csock"):  # asyncio wakes its loop through these
@@ -199,7 +202,13 @@ def _drop_epoll(loop: Any) -> None:
 
 
 def _refuse_to_run() -> None:
-    raise RuntimeError("this event loop belongs to the parent process; end a forked child with os._exit")
+    raise RuntimeError(_PARENTS_LOOP)
+
+
+def _leave_loop(loop: AbstractEventLoop, context: dict[str, Any]) -> None:
+    """In a child, asyncio turns the SystemExit of a task into an error. uvloop would only log that, and run on."""
+    cause = getattr(context.get("exception"), "__context__", None)
+    raise cause if isinstance(cause, SystemExit) else SystemExit(_PARENTS_LOOP)
 
 
 def _drop_descriptors() -> None:

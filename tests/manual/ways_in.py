@@ -31,6 +31,8 @@ SIMULATIONS = (
     "p2pfl simulate digits --topology.n 1001 --partition.scheme bootstrap --course.name scaffold --course.fraction 0.1",
 )
 SECONDS = 300  # a busy host needs some
+RESERVED = ExitStack()  # apart from atexit's list, which a child of multiprocessing clears
+atexit.register(RESERVED.close)
 
 
 def section(title: str) -> str:
@@ -126,7 +128,7 @@ def free_addresses(count: int) -> list[str]:
     """Addresses that no other host can reach. They stay reserved, as those of the tests' `free_port` do."""
     reservations = [socket.socket() for _ in range(count)]
     for each in reservations:
-        atexit.register(each.close)
+        RESERVED.enter_context(each)
         each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         each.bind(("127.0.0.1", 0))
     return [f"127.0.0.1:{each.getsockname()[1]}" for each in reservations]

@@ -72,7 +72,8 @@ def test_a_step_of_a_model_that_takes_one_object_is_that_of_plain_torch(objects)
     with model.using(model.initial.clone(), training=True) as weights:
         slopes = torch.autograd.grad(nn.functional.cross_entropy(model.module(batch), batch.y), weights)
         expected = [weight - 0.1 * slope for weight, slope in zip(weights, slopes, strict=True)]
-    assert all(map(torch.allclose, model.layout.views(found), expected, strict=True))
+    weights = [*model.layout.views(found)][: len(expected)]  # its buffers follow
+    assert all(map(torch.allclose, weights, expected, strict=True))
 
 
 def test_a_field_of_the_user_must_be_taken_or_dropped(objects):

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.kit import TENTH, p2pfl, unpacked
+from tests.releases.kit import ELEVENTH, TENTH, p2pfl, unpacked
 from tests.releases.test_releases import equal, model
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(autouse=True)
-def home(tmp_path, monkeypatch):
-    monkeypatch.chdir(unpacked("functions", tmp_path, TENTH))
+@pytest.fixture(autouse=True, params=[TENTH, ELEVENTH], ids=["10", "11"])
+def home(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked("functions", tmp_path, request.param))
 
 
 def test_the_clients_go_on_with_their_state():

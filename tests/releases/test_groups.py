@@ -14,7 +14,7 @@ from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import Hosts
-from tests.releases.kit import EIGHTH, FIFTH, NINTH, SEVENTH, TENTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, FIFTH, NINTH, SEVENTH, TENTH, unpacked
 
 
 def hosts_of(name, home, release=FIFTH):
@@ -23,7 +23,9 @@ def hosts_of(name, home, release=FIFTH):
     return hosts
 
 
-@pytest.mark.parametrize("release", [FIFTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=["5", "7", "8", "9", "10"])
+@pytest.mark.parametrize(
+    "release", [FIFTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH], ids=["5", "7", "8", "9", "10", "11"]
+)
 async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
     async def program(group, number):
         model = await group.start_from({"w": np.zeros(3, np.float32)})

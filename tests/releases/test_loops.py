@@ -22,7 +22,7 @@ from p2pfl.group.calls.results import GroupState
 from p2pfl.group.calls.succession import successor
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
-from tests.releases.kit import EIGHTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -166,7 +166,7 @@ async def test_a_mean_that_was_only_endorsed_is_committed(tmp_path):
     assert_models(await run.restart(), expected(4, 6, 0.5))
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, TENTH], ids=["6", "7", "10"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, TENTH, ELEVENTH], ids=["6", "7", "10", "11"])
 def test_a_voter_accepts_the_state_that_only_others_have_endorsed(release, tmp_path):
     """It builds the state anew, and must arrive at the very bytes that the release has proposed."""
     run = StoredRun("endorsed", tmp_path, release)
@@ -220,7 +220,9 @@ def leaves(value, path=""):
 
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=["6", "7", "8", "9", "10"])
+@pytest.mark.parametrize(
+    "release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH], ids=["6", "7", "8", "9", "10", "11"]
+)
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
     run = StoredRun(name, tmp_path, release)

@@ -9,7 +9,7 @@ import pytest
 from opacus.accountants import PRVAccountant
 
 import p2pfl
-from tests.releases.kit import EIGHTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, unpacked
 
 pytestmark = [
     pytest.mark.slow,
@@ -17,9 +17,9 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
-def start(tmp_path, monkeypatch):
-    monkeypatch.chdir(unpacked("noise", tmp_path, EIGHTH))
+@pytest.fixture(params=[EIGHTH, pytest.param(ELEVENTH, marks=pytest.mark.full)], ids=["8", "11"])
+def start(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked("noise", tmp_path, request.param))
     # One site of the stored run has voided its epsilon, and goes on only with that word.
     monkeypatch.setattr(p2pfl, "Policy", partial(p2pfl.Policy, accept=("no_epsilon",)))
     return runpy.run_path("noise_program.py")["start"]

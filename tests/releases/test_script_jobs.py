@@ -5,9 +5,10 @@ import json
 import pytest
 
 from p2pfl.studies.sites.control import SiteClient
-from tests.releases.kit import NINTH, TENTH, unpacked
+from tests.releases.kit import ELEVENTH, NINTH, TENTH, unpacked
 from tests.studies.scripts.kit import ScriptSites
 from tests.studies.scripts.test_jobs import check_run
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 FOUNDERS_ADDRESS = "127.71.0.1:7711"  # as in make.py; the other sites remember it
@@ -25,7 +26,7 @@ class StoredSites(ScriptSites):
 
 
 @pytest.mark.xdist_group("stored-jobs")  # both samples have one address
-@pytest.mark.parametrize("release", [NINTH, pytest.param(TENTH, marks=pytest.mark.full)], ids=["9", "10"])
+@pytest.mark.parametrize("release", [NINTH, full(TENTH), full(ELEVENTH)], ids=["9", "10", "11"])
 def test_a_finished_job_is_fetched_and_a_killed_one_goes_on(release, tmp_path):
     jobs = json.loads((unpacked("script_jobs", tmp_path, release) / "jobs.json").read_text())
     (tmp_path / "north" / "hold-fold0-0").touch()

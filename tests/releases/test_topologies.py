@@ -10,7 +10,7 @@ from p2pfl.course.runs.script_folders import course_home
 from p2pfl.script.star_and_ring.record import RunHome, homes_in, upgrade_runs
 from p2pfl.script.star_and_ring.results import outcomes_in
 from tests.preloaded import NODE
-from tests.releases.kit import EIGHTH, NINTH, TENTH, p2pfl, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, p2pfl, unpacked
 from tests.script.star_and_ring.test_table import SITES, check_results, options_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.sockets(patient=True)]
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.socket
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("topology", ["star", pytest.param("ring", marks=pytest.mark.full)])
-@pytest.mark.parametrize("samples", [EIGHTH, NINTH, TENTH], ids=["8", "9", "10"])
+@pytest.mark.parametrize("samples", [EIGHTH, NINTH, TENTH, ELEVENTH], ids=["8", "9", "10", "11"])
 def test_a_stopped_run_goes_on(samples, topology, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("topologies", tmp_path, samples))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))

@@ -151,11 +151,12 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
             running.callback(process.kill)
             return process
 
-        hub = start("hub", "host", "../course.toml", "--listen", "127.0.0.1:0")
+        budget = ("--example-epsilon-max", "8") * (name == "boost")
+        hub = start("hub", "host", "../course.toml", "--listen", "127.0.0.1:0", *budget)
         assert hub.stdout is not None
         assert any(line.startswith("seat 0") for line in hub.stdout)
         invitation = max(python(tmp_path / "hub", COMMAND, "invite").split(), key=len)
-        joining = ("join", invitation, "--data", "../table.csv")
+        joining = ("join", invitation, "--data", "../table.csv", *budget)
         for node in [start("a", *joining), start("b", *joining), hub]:
             said, _ = node.communicate()
             assert node.returncode == 0, said
@@ -256,8 +257,8 @@ def test_torch_gets_one_thread_if_it_is_loaded_later(tmp_path: Path, monkeypatch
     assert python(tmp_path, program).split() == ["False", "1"]
 
 
-@pytest.mark.parametrize("module", ["commands", "runners.script_child"])
+@pytest.mark.parametrize("module", ["cli.studies", "studies.runners.script_child"])
 def test_a_sites_commands_and_a_scripts_job_load_nothing_for_tables_and_courses(tmp_path: Path, module: str) -> None:
-    loaded = python(tmp_path, f"import sys, p2pfl.studies.{module}; print(*sys.modules)").split()
-    assert f"p2pfl.studies.{module}" in loaded
+    loaded = python(tmp_path, f"import sys, p2pfl.{module}; print(*sys.modules)").split()
+    assert f"p2pfl.{module}" in loaded
     assert not {"polars", "torch", "p2pfl.studies.consent.review"} & set(loaded)

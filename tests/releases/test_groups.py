@@ -32,7 +32,9 @@ async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
         first = model["w"].tolist(), group.step, len(group.contributors)
         return first, await group.sum({"examples": 0}), group.step
 
-    assert await hosts_of("finished", tmp_path, release).start(1, program) == (([6] * 3, 11, 3), {"examples": 30}, 12)
+    hosts = hosts_of("finished", tmp_path, release)
+    accept = ["changed_run"] * (release is ELEVENTH)  # From format 11 on, a run knows the arguments of its script.
+    assert await hosts.start(1, program, accept=accept) == (([6] * 3, 11, 3), {"examples": 30}, 12)
 
 
 @pytest.mark.smoke

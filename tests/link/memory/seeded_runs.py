@@ -50,7 +50,8 @@ class Recording:
     async def _member(self, program: Program, number: int, folder: Path | None) -> Any:
         node = p2pfl.Node(transport=self.network.transport(), listen=NAMES[number])
         with suppress(p2pfl.LinkError):
-            async with node, p2pfl.Group(node, peers=NAMES, folder=folder and folder / NAMES[number]) as group:
+            own = folder and folder / NAMES[number]
+            async with node, p2pfl.Group(node, peers=NAMES, folder=own, may_be_left_out=True) as group:
                 return await program(group, number)
         return None
 

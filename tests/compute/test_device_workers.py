@@ -60,7 +60,8 @@ def fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BaseContex
     context.set_forkserver_preload(["torch._dynamo", "p2pfl.compute.spawned", "tests.compute.test_processes"])
     forkserver._forkserver._stop()  # that of another test would have no devices
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", python_path(tmp_path_factory.mktemp("plugin")))
+        patch.setenv("PYTHONPATH", python_path(folder := tmp_path_factory.mktemp("plugin")))
+        patch.syspath_prepend(folder)  # The server takes this process's path before it loads anything.
         forkserver.ensure_running()
     yield context
     forkserver._forkserver._stop()

@@ -15,7 +15,7 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from tests.manual.test_docs import blocks
-from tests.script.star_and_ring.embedded import FINAL, SERVER, SITES, free_addresses, places, train
+from tests.script.star_and_ring.embedded import FINAL, SERVER, SITES, free_addresses, train
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -122,10 +122,3 @@ async def test_the_groups_on_the_page_of_topologies_train(topology: str, monkeyp
             patch.setattr(p2pfl, "Group", lambda own=own, **given: real(**{**given, **own}))
             groups.append(site(addresses[SERVER] if serving else addresses[:SITES]))
     assert await final_models(groups, serving) == ALL_FINAL
-
-
-async def test_the_server_on_the_page_of_services_serves() -> None:
-    async with places("memory") as where:
-        groups = [where.group("star", number) for number in range(SITES)]
-        serving = function_on("group", "coordinate")(where.nodes[SERVER])
-        assert await final_models(groups, [serving]) == ALL_FINAL

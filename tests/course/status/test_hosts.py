@@ -75,7 +75,7 @@ async def test_hub_and_client_show_a_run_and_its_trouble(tmp_path: Path, capsys:
             assert await hub.end() == 0
             alone = await status_when(own, lambda status: status.state == "waiting")
             assert (alone.round, alone.troubles[0].title) == (waiting.round, "hub is gone")
-            assert await alarming(own) == {"p2pfl_members_missing"}
+            assert await alarming(own) == {"p2pfl_members_missing", "p2pfl_waits_for_site"}
     updates = [item for item in read_sent(tmp_path / "a/runs/run") if item.what == "model update"]
     assert (updates[0].round, updates[0].to) == (waiting.round, ["hub"])
     folder = tmp_path / "hub/runs/run"

@@ -74,9 +74,10 @@ def test_the_journal_asks_sqlite_for_the_full_flush(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_no_other_module_flushes_or_opens_a_database_by_itself() -> None:
-    package = Path(atomic.__file__).parent
+    package = Path(atomic.__file__).parents[1]
     texts = {path.relative_to(package).as_posix(): path.read_text("utf-8") for path in package.rglob("*.py")}
-    assert [name for name, text in texts.items() if re.search(r"\b(f(data)?sync|O_D?SYNC)\b", text)] == ["atomic.py"]
+    flushing = [name for name, text in texts.items() if re.search(r"\b(f(data)?sync|O_D?SYNC)\b", text)]
+    assert flushing == ["system/atomic.py"]
     assert [name for name, text in texts.items() if "sqlite3.connect" in text] == ["journal/ledger.py"]
 
 

@@ -204,7 +204,7 @@ def test_a_tracker_that_hangs_holds_up_nothing(
 ) -> None:
     """This one hangs until the run ends. If the run waited for it, the test would hang too."""
     monkeypatch.setenv("PYTHONPATH", f"{Path.cwd()}:{ROOT}")
-    Path("wandb.py").write_text("import sys\n\ndef init(**settings):\n    sys.exit(len(sys.stdin.read()) + 3)\n")
+    Path("wandb.py").write_text("import sys\n\ndef init(**settings):\n    sys.stdin.read()\n    sys.exit(3)\n")
     assert play(folder, "wandb", 1, 2) == []
     assert "wandb failed with code 3; the run continues" in caplog.text
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import gc
 import io
+import os
 import sys
 from functools import partial
 from itertools import chain, compress, starmap
@@ -45,9 +46,7 @@ def collect_less() -> None:
 
 
 def _leave_libraries_whole() -> None:
-    """Python takes half a second to take torch apart. That is needed only if a finalizer may still save data."""
-    if "triton" in sys.modules:  # It comes with torch for CUDA, and would print each object that is left as a leak.
-        return
+    """Python takes about a second to take torch apart. That is needed only if a finalizer may still save data."""
     objects = gc.get_objects()
     try:
         kinds = set(map(type, objects))
@@ -58,6 +57,21 @@ def _leave_libraries_whole() -> None:
         return
     # Python empties the modules that outlive its collection, so their native objects and generators are still closed.
     abandon([module for name, module in list(sys.modules.items()) if name == "__main__" or _is_users(module)])
+    vars(sys)["p2pfl_mute"] = _Mute()  # Python empties `sys` last, so all of its own messages come before
+
+
+class _Mute:
+    """Sends stderr to /dev/null when it is deleted.
+
+    After Python has ended, libraries that are built with nanobind would list each object that we have left as a leak.
+    One of them is Triton, which comes with torch for CUDA.
+    """
+
+    def __init__(self) -> None:
+        self._mute = partial(os.dup2, os.open(os.devnull, os.O_WRONLY), 2)  # `os` will have been emptied by then
+
+    def __del__(self) -> None:
+        self._mute()
 
 
 def _may_save(kind: type) -> bool:

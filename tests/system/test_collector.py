@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+from importlib.machinery import PathFinder
 
 import pytest
 
@@ -112,3 +113,13 @@ def test_an_open_database_is_closed(tmp_path):
     code = "db = sqlite3.connect('db'); db.executescript('pragma journal_mode=wal; create table t(x)')"
     assert not is_exit_quick(tmp_path, code, loop_environment())
     assert [each.name for each in tmp_path.glob("db*")] == ["db"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not PathFinder.find_spec("triton"), reason="Triton comes only with torch for CUDA")
+def test_a_quick_exit_prints_the_last_errors_of_a_script_and_no_leaks_of_triton(tmp_path, capfd):
+    code = "import triton\ndef wait():\n try: yield\n finally: 1 / 0\nnext(waiting := wait())"
+    assert is_exit_quick(tmp_path, code, loop_environment())
+    printed = capfd.readouterr().err
+    assert "ZeroDivisionError" in printed
+    assert "leak" not in printed

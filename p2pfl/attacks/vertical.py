@@ -32,7 +32,9 @@ def learned(seen: Floats, known: Floats) -> Floats:
         found, mean = [], true.mean(0)
         for x, ridge in ((white, 1e-9), (scaled, len(true))):
             own = x[: len(true)]
-            found.append(mean + x @ np.linalg.solve(own.T @ own + ridge * np.eye(x.shape[1]), own.T @ (true - mean)))
+            gram = own.T @ own + ridge * np.eye(x.shape[1])
+            weights = np.linalg.solve(gram, own.T @ (true - mean))
+            found.append(mean + x @ weights)
             for guesses, values in zip(found[-1].T, map(np.unique, true.T), strict=True):
                 if len(values) <= _FEW:
                     guesses[:] = values[np.abs(guesses[:, None] - values).argmin(1)]

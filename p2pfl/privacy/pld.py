@@ -154,7 +154,8 @@ def _normal_masses(edges: _Array) -> tuple[_Array, float]:
     """The masses of the standard normal between rising edges, exact in both tails, and the mass outside of them."""
     tails = np.fromiter(map(math.erfc, (np.abs(edges) / math.sqrt(2)).tolist()), float, len(edges)) / 2
     below, above = np.where(edges < 0, tails, 1 - tails), np.where(edges < 0, 1 - tails, tails)
-    return np.maximum(np.where(edges[1:] < 0, np.diff(below), -np.diff(above)), 0.0), float(below[0] + above[-1])
+    masses = np.where(edges[1:] < 0, np.diff(below), -np.diff(above))
+    return np.maximum(masses, 0.0), float(below[0] + above[-1])
 
 
 def _composed(losses: Sequence[_Loss], width: float, deviation: float, delta: float) -> float:

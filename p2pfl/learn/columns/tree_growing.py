@@ -74,7 +74,8 @@ class BinLayout:
 
     def cells_of(self, bins: NDArray[np.integer]) -> NDArray[np.int32]:
         """(rows, columns) the cells for these bin numbers."""
-        return np.ascontiguousarray(bins + self.starts[:-1], np.int32)
+        cells = bins + self.starts[:-1]
+        return np.ascontiguousarray(cells, np.int32)
 
 
 def histograms(

@@ -26,6 +26,8 @@ def change_of(trained: Tensor, start: Tensor, *, is_covered: bool) -> Tensor:
     random = np.random.default_rng(int(vector_hash(values), 16))
     for chunk in chunks_of(len(values)):
         if bits := significant_bits(values[chunk]):
-            widths = np.minimum(last_places(values[chunk], bits), np.abs(changes[chunk]))
+            places = last_places(values[chunk], bits)
+            sizes = np.abs(changes[chunk])
+            widths = np.minimum(places, sizes)
             changes[chunk] += widths * (random.random(len(widths), np.float32) - 0.5)
     return change

@@ -51,7 +51,8 @@ def whole_counts(values: Vector, dtype: DType, weight: float) -> Vector:
 def cut_to(values: Vector, bits: int) -> Vector:
     """The nearest doubles with so many significant bits."""
     fractions, exponents = np.frexp(values)
-    return np.asarray(np.ldexp(np.rint(fractions * 2.0**bits), exponents - bits))
+    mantissas = np.rint(fractions * 2.0**bits)
+    return np.asarray(np.ldexp(mantissas, exponents - bits))
 
 
 def _is_whole(values: Vector) -> Vector:

@@ -67,7 +67,8 @@ class TreeTask(Struct, kw_only=True):
         binary = scores.shape[1] == 1
         if not self.averaged:
             return np.hstack([np.zeros_like(scores), scores]) if binary else scores
-        found: Numbers = np.log(np.maximum(np.hstack([1 - scores, scores]) if binary else scores, LEAST_SHARE))
+        shares = np.hstack([1 - scores, scores]) if binary else scores
+        found: Numbers = np.log(np.maximum(shares, LEAST_SHARE))
         return found
 
 

@@ -91,7 +91,8 @@ class Grove:
         ordered = np.isfinite(self.cuts).sum(1) + 1
         used, odds = ordered + self._gapped, math.exp(-epsilon)
         each = odds / (1 + (used - 1) * odds)  # the chance of each wrong bin
-        other = np.minimum(lots // np.maximum(each, 2.0**-53), used).astype(np.int64)
+        places = lots // np.maximum(each, 2.0**-53)
+        other = np.minimum(places, used).astype(np.int64)
         return np.where(other >= used, self.codes, np.where(other < ordered, other, self._bins))
 
     def clear(self, trees: slice) -> None:

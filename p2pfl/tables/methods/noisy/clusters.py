@@ -44,7 +44,8 @@ class SumClusters(RowQuestion):
             squares = np.square(apart).sum(1, keepdims=True)
             parts = (np.ones_like(squares), np.minimum(squares, 1), apart / np.sqrt(np.maximum(squares, 1)))
             values = np.hstack([factor * part for factor, part in zip(FACTORS, parts, strict=True)])
-            found[str(start)] = CellTerms(len(centres), places, values * rows.used[:, None] / len(self.centres) ** 0.5)
+            scaled = values * rows.used[:, None] / len(self.centres) ** 0.5
+            found[str(start)] = CellTerms(len(centres), places, scaled)
         return found
 
 

@@ -62,7 +62,8 @@ def nearest_counts(noisy: Numbers, total: float) -> Numbers:
     """
     falling = np.sort(noisy)[::-1]
     shifts = (np.cumsum(falling) - total) / np.arange(1, len(falling) + 1)
-    return np.asarray(np.maximum(noisy - shifts[falling > shifts][-1], 0))
+    shifted = noisy - shifts[falling > shifts][-1]
+    return np.asarray(np.maximum(shifted, 0))
 
 
 class CountRows(RowQuestion):

@@ -46,6 +46,7 @@ __all__ = ["report_command"]
 
 _ANY_WIDTH = 10_000
 _HTML = ("--ht", "--htm", "--html")  # the parser takes the beginning of a name too
+_PAGE_SUFFIXES = (".html", ".htm")
 _DIGITS = 4  # of a metric
 _DOCTYPE = b"<!doctype html>"
 _TOLERANCE = 0.01
@@ -94,9 +95,18 @@ def report_command(arguments: list[str]) -> int:
 
 
 def _html_as_switch(arguments: list[str]) -> list[str]:
-    """A folder after --html is a run, and not the file to write."""
+    """A folder after --html is a run, and not the file to write. Raises ConfigError for a word that may be either."""
     folders = {place for place, word in enumerate(arguments) if word and Path(word).is_dir()}
+    for option, name, following in zip(arguments, arguments[1:], arguments[2:], strict=False):
+        if option in _HTML and _may_be_mistyped_run(Path(name), Path(following)):
+            raise ConfigError(f"{name} after --html is no run; correct its name, or end that of a page with .html")
     return ["--html=true" if word in _HTML and place + 1 in folders else word for place, word in enumerate(arguments)]
+
+
+def _may_be_mistyped_run(path: Path, following: Path) -> bool:
+    """As in `--html runs/frist runs/second`, which would otherwise give a page about the second run alone."""
+    is_among_runs = following.is_dir() and path.parent == following.parent != Path()
+    return is_among_runs and not path.exists() and path.suffix.lower() not in _PAGE_SUFFIXES
 
 
 def _read(paths: Sequence[Path]) -> list[Result]:
@@ -378,7 +388,7 @@ def _write(option: str, to: Path | bool, text: str) -> None:
         sys.stdout.write(text)
         return
     with writing(option, path):
-        if option == "--html" and path.suffix.lower() not in (".html", ".htm") and path.is_file():
+        if option == "--html" and path.suffix.lower() not in _PAGE_SUFFIXES and path.is_file():
             with path.open("rb") as file:  # it may be meant as a run, as the first match of `--html runs/*`
                 is_page = file.read(len(_DOCTYPE)) in (b"", _DOCTYPE)
             require(is_page, f"--html would overwrite {path}, which is no page; name another file, or put --html last")

@@ -133,3 +133,11 @@ def test_a_folder_after_html_is_a_run(tmp_path: Path, monkeypatch: pytest.Monkey
     before = Path("slow/metrics.jsonl").read_bytes()
     assert main(["report", "--html", "slow/metrics.jsonl", "quick"]) == 2
     assert "would overwrite" in capsys.readouterr().err and Path("slow/metrics.jsonl").read_bytes() == before
+
+
+def test_a_mistyped_run_after_html_does_not_become_the_page(tmp_path: Path, capsys: Output) -> None:
+    two_runs(tmp_path)
+    assert main(["report", "--html", f"{tmp_path}/slwo", f"{tmp_path}/quick"]) == 2
+    assert "slwo" in capsys.readouterr().err
+    assert not (tmp_path / "slwo").exists()
+    assert main(["report", "--html", f"{tmp_path}/slow.html", f"{tmp_path}/quick"]) == 0

@@ -16,6 +16,7 @@ from p2pfl.errors import (
     HandshakeFailed,
     LinkError,
     LinkFault,
+    LinkTruncated,
     PrivacySpent,
     RemoteDiverged,
     RemoteProtocolError,
@@ -32,6 +33,7 @@ __all__ = [
     "HandlerFailed", "Listening", "MessageIgnored", "Note", "Observer", "Observers", "PeerJoined", "PeerLost",
     "PeerMisbehaved", "PeerNamed", "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded",
     "RoundStarted", "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting", "end_of_round",
+    "report_failed_handshake",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
@@ -174,6 +176,14 @@ class PeerRefused(Trouble):
 
     def __str__(self) -> str:
         return f"turned {shown(self.address)} away: {self.reason}" + (f" ... and {self.more} more" if self.more else "")
+
+
+def report_failed_handshake(emit: Callable[[Event], None], address: str, error: LinkError) -> None:
+    """A caller that hangs up was not turned away. A healthy one does that when its script ends during a dial."""
+    if isinstance(error.__cause__, LinkTruncated):
+        log.debug("%s hung up during the handshake", shown(address))
+    else:
+        emit(PeerRefused(address, str(error)))
 
 
 @dataclass(frozen=True, slots=True)

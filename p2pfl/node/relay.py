@@ -28,7 +28,7 @@ from p2pfl.link.base import CloseCode, DialsHearsay, Homebound, Link, Transport,
 from p2pfl.link.tunnel import MAX_CARRIED, MAX_WINDOW, TunnelSocket
 from p2pfl.link.ways import through, way
 from p2pfl.node.dispatch import Dispatch
-from p2pfl.node.events import PeerRefused
+from p2pfl.node.events import report_failed_handshake
 from p2pfl.node.flow.streams import Sender
 from p2pfl.node.forwarding import Cargo, RoomMade, Route, TunnelEnded, straight, wrapped
 from p2pfl.wire.codec import Body, Incoming, encode, unpack
@@ -251,7 +251,7 @@ class Relay:
         try:
             self._node.accept(await transport.answer_over(socket, relay, source))
         except LinkError as error:
-            self._node.emit(PeerRefused(way(relay, source), str(error)))
+            report_failed_handshake(self._node.emit, way(relay, source), error)
 
     # -- to carry --------------------------------------------------------------------------------------------------
 

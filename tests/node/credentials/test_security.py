@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from aiohttp import ClientSession
 
 from p2pfl import ConfigError, Identity, MemoryNetwork, NetworkKey, Node, PeerJoined, PeerRefused
+from p2pfl.link.encrypted.handshake import offered_subprotocols
+from tests.node.kit import Log, until
 
 pytestmark = pytest.mark.sockets
 
@@ -23,6 +26,17 @@ async def is_admitted(host, **options):
                 if isinstance(event, PeerJoined | PeerRefused):
                     return isinstance(event, PeerJoined)
     raise AssertionError("the host has stopped")
+
+
+@pytest.mark.slow
+async def test_a_caller_that_hangs_up_during_the_handshake_is_not_reported_as_refused(tmp_path, caplog):
+    caplog.set_level("DEBUG", "p2pfl.events")
+    async with Node(listen="127.0.0.1:0", network_key=new_key(tmp_path / "key")) as host, ClientSession() as session:
+        log = Log(host)
+        await (await session.ws_connect(host.addresses[0], protocols=offered_subprotocols())).close()
+        async with asyncio.timeout(20):
+            await until(lambda: log.of(PeerRefused) or "hung up" in caplog.text)
+        assert not log.of(PeerRefused)
 
 
 @pytest.mark.slow

@@ -62,7 +62,8 @@ class ReportOptions(GoalOptions):
     tolerance: float = _TOLERANCE
     """Without --target, a run has converged when it is so close to its best value."""
     html: bool | Path = False
-    """Write a document about one run, or a page that compares several, to this file; by default to report.html."""
+    """Write a document about one run, or a page that compares several, to this file; by default to report.html.
+    A folder after --html counts as a run."""
     csv: Path | None = None
     """Write all metrics to this file, one line per run; - for stdout."""
     json: bool = False

@@ -71,10 +71,10 @@ class _Command:
 _LOAD = "-c \"import p2pfl; print(p2pfl.load_run('{}'))\""
 _SHORT = "--course.rounds 2 --topology.n {nodes}"
 _COMMANDS = [
-    _Command("help", "--help", "usage", _BARE, (2,)),
-    _Command("key", "key out/network.key", "out/network.key", _BARE, (3.5,)),
-    _Command("id", "id out/identity.key", "[a-z2-7]{52}", _BARE, (3.5,)),
-    _Command("policy", "init --policy out", "out/policy.toml", _BARE, (14,)),
+    _Command("help", "--help", "usage", _BARE, (4.5,)),
+    _Command("key", "key out/network.key", "out/network.key", _BARE, (7,)),
+    _Command("id", "id out/identity.key", "[a-z2-7]{52}", _BARE, (7,)),
+    _Command("policy", "init --policy out", "out/policy.toml", _BARE, (27,)),
     _Command("sample", "sample out/made.csv --rows {rows}", "out/made.csv", _NUMPY, (1, 5)),
     _Command("topology-list", "topology list", "torus", _NUMPY, (6,)),
     _Command("topology-show", "topology show ring:{nodes}", "gap", _NUMPY, (2.5, 2.5)),

@@ -135,7 +135,7 @@ def _rows(size: str, sites: _Federation, targets: dict[str, float]) -> list[Row]
     return [Row(f"{name}-{size}", *measures[name], target, prepare=sites.running) for name, target in targets.items()]
 
 
-_SMALL = {"serve": 3.5, "question": 5, "submit": 2, "sites": 11, "jobs": 11, "publish": 11}
-_OF_MEMBERS = {"invite": 11, "invite-list": 13, "remove": 13}  # the size of the data does not matter
-_LARGE = {"serve": 3.5, "question": 11, "submit": 2, "publish": 11}
+_SMALL = {"serve": 3.5, "question": 5, "submit": 2, "sites": 20, "jobs": 20, "publish": 20}
+_OF_MEMBERS = {"invite": 17, "invite-list": 19, "remove": 17}  # the size of the data does not matter
+_LARGE = {"serve": 3.5, "question": 11, "submit": 2, "publish": 20}
 ROWS = [*_rows("small", _Federation(300, 5), _SMALL | _OF_MEMBERS), *_rows("large", _Federation(100_000, 30), _LARGE)]

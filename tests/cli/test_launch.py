@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import socket
+import sys
 from pathlib import Path
 
 import pytest
 
+from p2pfl.cli.launch import _free_addresses
 from p2pfl.cli.main import main
 from p2pfl.course.building.script_tables import check_file
 from p2pfl.terminal.labelled_output import LabelledOutput
@@ -115,3 +118,12 @@ def test_code_in_a_course_file_is_left_to_the_script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.toml").write_text('course.name = "beside_the_script:ALGORITHM"')
     check_file(Path("a.toml"), {})
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a site cannot listen at a port that stays bound")
+def test_no_other_program_gets_the_port_of_a_site_that_is_still_starting() -> None:
+    with _free_addresses(1) as (address,), socket.socket() as other:
+        port = int(address.rpartition(":")[2])
+        with pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()  # as the site does

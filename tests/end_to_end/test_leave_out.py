@@ -127,7 +127,7 @@ async def test_a_site_retires_by_its_own_consent(tmp_path, capsys):
         assert not any("waits for west," in line for name in OTHERS for line in sites.lines[name])
 
 
-async def test_a_site_joins_a_star_and_another_retires(tmp_path, capsys):
+async def test_a_site_joins_a_star_and_another_retires(tmp_path, capsys, ctrl_c):
     async with running(tmp_path, "star", held=(2, 4)) as sites:
         await sites.says("west", "held")
         await sites.start("centre", "--may-be-left-out", "--topology.n", "6")

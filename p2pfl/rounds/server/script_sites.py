@@ -20,6 +20,7 @@ from p2pfl.node.replies import Replies
 from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.node.waits.pace import Pace
+from p2pfl.node.waits.relinking import relink_due
 from p2pfl.rounds.steering import Steering
 from p2pfl.wire.message import Message, Request, replies_to
 
@@ -209,12 +210,16 @@ class SiteReplies[ReplyT: Message](Replies[ReplyT]):
             if self.waiting:
                 await node.change()
                 continue
-            until = self._sites.awaited_until(self._unasked)
+            until = max(self._sites.awaited_until(self._unasked), self._relinks_due())
             if until <= _now():
                 return
             with node.waiting(missing_seats(node, sorted(self._unasked), len(self._unasked))):
                 while self._is_idle_until(until):
                     await change_by(node, node.changes, until)
+
+    def _relinks_due(self) -> float:
+        """A site that no mean has yet gets no grace period. On a rough line, it would then never enter one."""
+        return max((relink_due(peer) for peer, _ in self._lost.values() if not peer.has_left), default=-math.inf)
 
     def _is_idle_until(self, until: float) -> bool:
         self._add_newcomers()

@@ -302,7 +302,7 @@ class LoopReferee:
             if not present:  # This node is not the adder, or it has no link to any site.
                 return []
             served = [seat for seat, each in present.items() if is_served(each)]
-            return self._places.awaited(ScriptPlace(ScriptStage.LEFT), {*seats, *present}, served)
+            return self._places.awaited(ScriptPlace(ScriptStage.LEFT), {*seats, *self._places.linked()}, served)
 
         await self._wait_for(awaited, "to reach the end of the script")
 

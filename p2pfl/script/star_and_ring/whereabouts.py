@@ -16,6 +16,7 @@ from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.pace import LOOK_SECONDS, Pace
 from p2pfl.node.waits.polling import is_resting
+from p2pfl.node.waits.relinking import relink_due
 from p2pfl.script.star_and_ring.means import MeanBook
 from p2pfl.script.star_and_ring.meeting import ScriptMeeting
 from p2pfl.script.star_and_ring.messages import PlaceTold, ScriptPlace, ScriptStage
@@ -144,6 +145,11 @@ class Whereabouts:
         self.next_look = min(self.next_look, deadline)
         return False
 
+    def linked(self) -> set[int]:
+        """The seats that are present, and those whose link has just broken and may be back at once."""
+        broken = (seat for seat, heard in self.last.items() if seat not in self.present and not heard.has_left)
+        return {*self.present, *(seat for seat in broken if not self.is_over(relink_due(self.last[seat].peer)))}
+
     def names(self, seats: Collection[int]) -> str:
         """Words for the sites in these seats."""
         return some([seat_called(seat, self._node.members) for seat in self._course.sites if seat in seats])
@@ -173,7 +179,7 @@ class Whereabouts:
     ) -> list[int]:
         """Those of these seats that are still waited for at a place. For `call` and `needed`, see `deadlines`."""
         # Before and after the loop, a linked site is waited for in any case, since it needs the adder.
-        outside = self._meeting.roll.outside.difference(ready, () if place.is_in_round else self.present)
+        outside = self._meeting.roll.outside.difference(ready, () if place.is_in_round else self.linked())
         seats = [seat for seat in seats if seat not in outside]
         members = {seat: self._member(seat, place, is_ready=seat in ready) for seat in seats}
         patience = 0.0 if place.stage is ScriptStage.LEFT else self._meeting.patience  # nothing is left to miss

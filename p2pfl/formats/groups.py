@@ -29,6 +29,7 @@ class _Facts(msgspec.Struct):
     seat: int = 0
     name: str | None = None
     settings: dict[str, str] = {}
+    names: dict[int, str] | None = None  # since format 11
 
 
 class _HistoryLine(msgspec.Struct):
@@ -61,7 +62,8 @@ def _name_run(folder: Draft) -> None:
 def _record_means(home: Draft) -> None:
     """Add the means to means.jsonl that format 8 has only in the history. That does not know their weights."""
     facts = _facts_in(home, "script.json")
-    if facts is None:
+    # From format 11 on, an endless run forgets its first means, and the names in the history do not tell the seats.
+    if facts is None or facts.names is not None:
         return
     has_server = "course.quorum" in facts.settings
     if has_server and facts.seat != 0:  # only the hub keeps the record

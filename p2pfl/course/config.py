@@ -443,7 +443,8 @@ def given_tables(config: Config[Any]) -> dict[str, Any]:
 
 def default_tables(config: Config[Any]) -> dict[str, Any]:
     """The tables of a course that has the same algorithm, and sets nothing else."""
-    return to_mapping(Config(ALGORITHMS[config.course.name].settings()))
+    name = config.course.name  # for an algorithm of the user's, this is its import path, and not its default name
+    return to_mapping(Config(ALGORITHMS[name].settings(name=name)))
 
 
 def changed_settings(config: Config[Any]) -> list[str]:

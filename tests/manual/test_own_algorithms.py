@@ -236,7 +236,7 @@ def test_a_script_on_a_star_equals_the_loop(named, name, many):
 
 def test_a_script_on_a_ring_tracks_gradients(named):
     settings = {"course.name": named("TRACKING"), "topology.family": "ring"}
-    assert_close(as_script(settings | {"course.weights": "equal", "course.finish": "own"}, UNEQUAL), tracking(UNEQUAL))
+    assert_close(as_script(settings | {"course.finish": "own"}, UNEQUAL), tracking(UNEQUAL))
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_three_blocks_find_what_one_regression_finds() -> None:
 
     x, y = columns()
     apart, _ = descend([x[:, :10], x[:, 10:20], x[:, 20:]], y, 4000)
-    joint = LogisticRegression(C=1.0, tol=1e-12, max_iter=100_000).fit(x, y)
+    joint = LogisticRegression(tol=1e-12, max_iter=100_000).fit(x, y)
     np.testing.assert_allclose(np.concatenate(apart), [*joint.coef_[0], joint.intercept_[0]], atol=2e-3)
 
 

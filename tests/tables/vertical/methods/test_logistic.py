@@ -63,7 +63,7 @@ def test_it_is_the_regression_over_the_joined_columns(n: int) -> None:
     setup = prepared(n, rounds=60, l2=100.0)
     x, y = joined(setup)
     assert x.shape == (91, 30)
-    expected = LogisticRegression(C=0.01, tol=1e-12, max_iter=100_000).fit(x, y)
+    expected = LogisticRegression(alpha=100, tol=1e-12, max_iter=100_000).fit(x, y)
     outcome = simulate(setup)
     found = setup.layout.views(outcome.params.numpy())
     coefficients = np.concatenate([found[f"{seat}.1.weight"][0] for seat in range(n)])

@@ -50,11 +50,6 @@ class LoopReferee:
         self._judged: dict[int, tuple[HeardPlace, Verdict]] = {}  # This has each seat's last verdict, with its report.
         self._shortage = Grace()
 
-    @property
-    def _servers(self) -> dict[int, int]:
-        """The seat that makes the means of each site."""
-        return {seat: self._means.server_of(seat) for seat in self._course.sites}
-
     def decide(self) -> None:
         """Give the verdicts that are due. Call it after each `Whereabouts.look`."""
         self._begin_if_ready()
@@ -200,13 +195,14 @@ class LoopReferee:
             return absence
         if quiet - reports.keys() and self._attendance.must_wait(reports.keys() - left - quiet):
             return "weights"
-        able = Counter(self._servers[seat] for seat in self._servers.keys() - left - quiet)
+        staying = set(self._course.sites) - left
+        able = Counter(self._means.server_of(seat) for seat in staying - quiet)
         fewest = FEWEST_MASKED if self._course.is_masked else 1
         # Each edge server makes a sum of its own, so one of them must have enough sites for that.
         if max(able.values(), default=0) < fewest:
             return "weights" if quiet else "left"
         # The server counts links for `min_clients`, so a quiet site does not hold it up.
-        return "left" if len(self._servers.keys() - left) < self._course.shape.settings.min_clients else None
+        return "left" if len(staying) < self._course.shape.settings.min_clients else None
 
     def _quiet_sites(self) -> set[int]:
         """The seats that have the weight 0 in the present round.

@@ -40,8 +40,8 @@ def starts(lines: list[str]) -> list[str]:
 @pytest.mark.costly
 def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed(capsys, "simulate", "digits", "--course.rounds", "3", "--runs", "my runs", "--run", "a")
-    assert starts(lines[:6]) == ["fedavg", "note:", "round", "round", "round", "the"]
-    assert starts(lines[7:]) == ["verdict:", "of", "a", *END]
+    assert starts(lines[:5]) == ["fedavg", "round", "round", "round", "the"]
+    assert starts(lines[6:]) == ["verdict:", "of", "a", *END]
     assert not REPR.search("\n".join(lines))
     assert shlex.split(lines[-1])[-2:] == ["view", "my runs/a"]
     verbose = printed(capsys, "simulate", "digits", "--course.rounds", "3", "-v")

@@ -95,6 +95,7 @@ async def test_hosts_equal_the_simulation(tmp_path):
     async with hub(tmp_path, course, "--code", name) as (address, run), asyncio.TaskGroup() as sites:
         for seat in "12345":
             options = ["--peers", address, "--listen", ":0", "--seat", seat, "--code", name, "--compute", "inline"]
+            options.append("--may-be-left-out")  # the course samples its sites
             sites.create_task(TrainerNode(*host_command([*options, *places(tmp_path / seat)])).run())
         found = load_file((await run).path / "model.safetensors")
     outcome = await asyncio.to_thread(simulate, prepare(load_config(tmp_path / "course.toml", code=[name])))

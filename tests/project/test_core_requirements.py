@@ -25,6 +25,7 @@ ON_DEMAND = {
     "gmpy2": "the encryption of vertical methods",
     "matplotlib": "drawings of topologies",
     "networkx": "some families of topologies",
+    "rich": "the tables and progress bars of commands",
     "torch": "trees of torch tensors",
     "uvloop": "a faster loop for scripts, if it is installed",
     "zeroconf": "--discover",
@@ -33,7 +34,7 @@ ON_DEMAND = {
 
 
 def imports_of_the_core():
-    for name in (name for layer in CORE for name in layer):
+    for name in ("__init__", *(name for layer in CORE for name in layer)):
         for path in (*ROOT.glob(f"p2pfl/{name}.py"), *ROOT.glob(f"p2pfl/{name}/**/*.py")):
             for node in ast.walk(ast.parse(path.read_bytes())):
                 if isinstance(node, ast.Import):

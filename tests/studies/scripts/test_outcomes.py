@@ -124,13 +124,8 @@ def test_a_script_that_the_system_kills_is_called_killed(sites):
 
 
 @pytest.mark.costly
-def test_a_warning_reaches_the_submitter_and_the_result(sites):
+def test_an_update_that_would_ruin_the_model_stops_the_job_and_the_submitter_learns_where(sites):
     (sites.home / "south" / "spoil-2").touch()
-    printed = sites.command("anna", "submit", "--script", "fit")
-    [warning] = [line for line in printed.splitlines() if line.startswith("WARNING") and "south" in line]
-    assert (
-        warning
-        == "WARNING: in the run 'fold0', from round 3 on: the update or the weight of south has dominated the mean"
-    )
-    folder = sites.home / "anna" / printed.rpartition("run folder ")[2]
-    assert warning.removeprefix("WARNING: ") in fetched_script(folder).warnings
+    job = sites["anna"].wait(sites["anna"].submit_script("fit"), 200)
+    assert job.state == "refused"
+    assert "south" in job.reason and "large_update" in job.reason

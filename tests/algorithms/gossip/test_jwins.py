@@ -138,7 +138,7 @@ def test_it_learns_with_half_of_the_bytes_and_the_report_says_so():
 
 
 def ranked_schemas(setup):
-    (role,) = setup.roles(0, None)
+    (role,) = (each for each in setup.roles(0, None) if hasattr(each, "parts"))
     return role.parts.schemas
 
 

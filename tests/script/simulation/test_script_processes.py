@@ -221,7 +221,7 @@ def test_a_failure_ends_members_that_compute(failure, kind, said):
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
-def test_no_process_is_left(number, code):
+def test_no_process_is_left(number, code, ctrl_c):
     os.mkfifo("alive")
     Path("train.py").write_text(
         f"{HEAD}import signal\nheld = open('alive', 'w')\nos.fork()\nprint('on')\nsignal.pause()"

@@ -97,6 +97,8 @@ def test_six_peers_behind_four_routers_outlive_a_relay(
         for peer in peers:
             peer.wait_for("loaded")
         through = ("--relay", net.address(8), net.address(9))
+        if elected:  # an open course with masks needs each site's consent
+            through += ("--may-be-left-out",)
         small = (f"--course.rounds={ROUNDS}", "--train.steps=1", "--model.loss=./held.py:loss")
         (author.home / "course.toml").symlink_to(tmp_path / "course.toml")
         author.start("--course", "course.toml", *small, *through)

@@ -56,6 +56,8 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_collection() -> Generator[None, object, object]:
     """Imports make many objects and little garbage, so the garbage collector pauses meanwhile."""
     sys.modules["triton"] = None  # as with torch for CPUs; at the exit, it would print its frozen objects as leaks
+    # torch for CUDA then misses it, and would warn in whichever test loads this module first.
+    logging.getLogger("torch.utils.flop_counter").addFilter(lambda record: "triton not found" not in str(record.msg))
     gc.disable()
     try:
         return (yield)

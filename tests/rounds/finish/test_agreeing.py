@@ -127,8 +127,10 @@ def test_a_short_break_of_a_link_begins_no_new_tree(monkeypatch):
 
 def test_a_stance_outlasts_its_link_only_for_a_moment():
     old, new = object(), object()
-    peer = SimpleNamespace(active=new, lost_at=100.0)
-    due = relink_due(peer)
+    peer = SimpleNamespace(active=new, lost_at=100.0, connected=True)
+    away = SimpleNamespace(active=None, lost_at=100.0, connected=False)
+    assert [_holds(away, old, now) for now in (relink_due(away) - 0.1, relink_due(away))] == [True, False]
+    due = relink_due(peer) + 5  # a new link gets time to bring a fresh one
     assert [_holds(peer, old, now) for now in (due - 0.1, due)] == [True, False]
     assert _holds(peer, new, due)
 

@@ -94,7 +94,12 @@ class ScriptSites:
             since = self._outage_ended_at
         if since <= self._outage_ended_at:  # sites return one by one, and the first must not make the mean alone
             return self._outage_ended_at + max(self.rejoin_seconds, self.steering.patience)
-        return max(self._pace.awaited_until(self._peers[seat]), since + self.steering.patience)
+        peer = self._peers[seat]
+        # A restarted site holds its seat by its former record for a moment, and then not until it reaches its loop.
+        # If this server has restarted too, it has seen no link break, from which `Pace` could count.
+        is_starting = peer.connected and peer.lost_at is None
+        usual = since + self.rejoin_seconds if is_starting else self._pace.awaited_until(peer)
+        return max(usual, since + self.steering.patience)
 
     def is_expected(self, seat: int) -> bool:
         """Whether a site is linked, or within its grace period."""

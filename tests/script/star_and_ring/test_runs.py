@@ -167,6 +167,22 @@ def test_a_server_that_stays_follows_folds_and_experiments_and_resumes_after_a_k
 
 
 @pytest.mark.costly
+def test_a_restarted_server_waits_for_a_restarted_site_that_is_linked_but_not_yet_in_its_loop(star):
+    server = star.server("--stay")
+    sites = star.held_sites("bb", "a", "bb")
+    kill(server, sites[0])
+    release()
+    star.server("--stay")
+    until(lambda: "resuming" in logs("server"))
+    Path("hold-a-end-0").touch()
+    sites[0] = star.site(0, "a", "bb")
+    until(lambda: "has finished" in logs("site-0"))
+    time.sleep(2)  # in which the server could end the round with the other site's update
+    release()
+    check(sites, "a", "bb")
+
+
+@pytest.mark.costly
 def test_an_abandoned_run_gives_way_to_another_and_resumes_later(star, capsys):
     star.server("--stay")
     sites = star.held_sites("a", "a")

@@ -267,7 +267,8 @@ class MeanBook(StoredMeans):
             return set()
         if self._course.has_server:
             maker = self.server_of(seats[0])
-            return {seat for seat in self._meeting.roll.expected if self.server_of(seat) == maker}.difference(seats)
+            others = set(self._meeting.roll.expected).difference(seats)  # usually none; each site asks in each round
+            return {seat for seat in others if self.server_of(seat) == maker}
         own = self._meeting.seat
         neighbours = self._topology.at(round).senders(own) if self._course.is_in_step else ()
         return {own, *neighbours}.difference(seats)

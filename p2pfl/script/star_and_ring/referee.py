@@ -195,6 +195,8 @@ class LoopReferee:
             return absence
         if quiet - reports.keys() and self._attendance.must_wait(reports.keys() - left - quiet):
             return "weights"
+        if not (left or quiet):  # The course's own checks ensure enough sites, and this runs after each change.
+            return None
         staying = set(self._course.sites) - left
         able = Counter(self._means.server_of(seat) for seat in staying - quiet)
         fewest = FEWEST_MASKED if self._course.is_masked else 1

@@ -15,6 +15,7 @@ ROOT = Path(p2pfl.__file__).parent
 CALL = re.compile(r"(?i)(journal|durable|(journal|_opened)\(.*\))\.(keep|kept|intact|drop)$")
 ALIAS = re.compile(r"(\w+) = JournalEntry\.(\w+)")
 PASSED_ON = {"rounds/durable.py", "group/member/runs.py", "course/hosting/joining/resume.py"}
+OF_OLDER_RUNS = {JournalEntry.DISCARDED}  # Only its file's presence is looked at, which shows that a vote has existed.
 
 
 @cache
@@ -39,7 +40,7 @@ def uses() -> list[tuple[str, str, str]]:
 @pytest.mark.slow
 def test_the_source_uses_the_declared_names_and_no_others() -> None:
     used = {entry for module, _, entry in uses() if not (entry == "name" and module in PASSED_ON)}
-    assert used == {f"JournalEntry.{entry.name}" for entry in JournalEntry}
+    assert used == {f"JournalEntry.{entry.name}" for entry in set(JournalEntry) - OF_OLDER_RUNS}
 
 
 def test_an_entry_is_written_by_one_module() -> None:

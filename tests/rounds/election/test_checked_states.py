@@ -53,7 +53,9 @@ def test_a_leader_whose_state_does_not_follow_from_the_mean_is_refused_and_repla
     run = peers("fedopt", rounds=2).run()
     assert models(run) == models(honest)
     assert leaders(run) == [0, 1] and len(run.told(LeaderRefused, 0)) == 1
-    assert [(event.round, event.names) for event in run.told(StateDiffers, 2)] == [(1, "params")]
+    # A leader takes a model that is not finite for an overflow, and drops its momenta too.
+    names = "params, central.m, central.v" if change is with_nan else "params"
+    assert [(event.round, event.names) for event in run.told(StateDiffers, 2)] == [(1, names)]
 
 
 @pytest.mark.smoke

@@ -121,7 +121,9 @@ def assert_one_model(sites: Processes, job: str) -> Path:
 @pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
     with Sites(tmp_path, FRAMES, afresh="south") as sites:
-        job = approved(sites, course(**PEERS, rounds=8, round_seconds=0.2))
+        tables = course(**PEERS, rounds=8, round_seconds=0.2)
+        tables["data"]["test_share"] = 0.5  # with fewer rows, a site refuses to pool the AUC
+        job = approved(sites, tables)
         sites.until(lambda: len(rounds(sites, killed, job)) >= 2, 200)
         for child in (lost := children(sites, killed)):
             if program_of(child) != "sh":  # all but the watchdog

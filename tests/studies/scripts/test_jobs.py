@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import CourseError
 from tests.studies.kit import SITES
 from tests.studies.scripts.kit import APPROVED, ScriptSites, fedavg, list_script
@@ -91,6 +92,16 @@ def test_a_traceback_stays_at_its_site(sites):
 class ConsentingSites(ScriptSites):
     def prepare(self, folder):
         list_script(folder, f"{APPROVED}\nmay_be_left_out = true")
+
+
+@pytest.mark.costly
+def test_a_warning_reaches_the_submitter_and_the_result(tmp_path):
+    with ConsentingSites(tmp_path, (*SITES, "west")) as sites:
+        (tmp_path / "west" / "break").touch()
+        printed = sites.command("anna", "submit", "--script", "fit")
+    warning = "in the run 'fold0', from round 3 on: west has left the loop before the others"
+    assert f"WARNING: {warning}" in printed.splitlines()
+    assert warning in fetched_script(tmp_path / "anna" / printed.rpartition("run folder ")[2]).warnings
 
 
 @pytest.mark.costly

@@ -1,7 +1,7 @@
 """The hashes of models that were sent to be trained.
 
-The session, the update's key and the secret seed each name the model of a round by its hash. Nobody may write to the
-buffer of such a message, so one pass serves them all for as long as the buffer lives.
+The session, the update's key, the secret seed and a script's stored model each name the model of a round by its hash.
+Nobody may write to the buffer of such a message, so one pass serves them all for as long as the buffer lives.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 from weakref import ref
 
 import numpy as np
-from torch import Tensor
+
+from p2pfl.sums.vectors import Vector
 
 __all__ = ["is_view_of", "known_hash", "remember_hash"]
 
@@ -27,17 +28,17 @@ def remember_hash(buffer: memoryview, digest: str) -> None:
     _known[place] = ref(buffer, forget), digest
 
 
-def known_hash(vector: Tensor) -> str:
+def known_hash(vector: Vector) -> str:
     """The hash of a vector that is the whole of a remembered buffer; empty for any other."""
-    found = _known.get((vector.data_ptr(), vector.nbytes))
-    if found is None or found[0]() is None or not vector.is_contiguous():
+    found = _known.get((vector.ctypes.data, vector.nbytes))
+    if found is None or found[0]() is None or not vector.flags.c_contiguous:
         return ""
     return found[1]
 
 
-def is_view_of(vector: Tensor, buffer: memoryview) -> bool:
+def is_view_of(vector: Vector, buffer: memoryview) -> bool:
     """Whether a vector is the whole of a buffer, and not decoded from it."""
-    return vector.is_contiguous() and (vector.data_ptr(), vector.nbytes) == _place_of(buffer)
+    return vector.flags.c_contiguous and (vector.ctypes.data, vector.nbytes) == _place_of(buffer)
 
 
 def _place_of(buffer: memoryview) -> tuple[int, int]:

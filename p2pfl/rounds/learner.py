@@ -220,10 +220,11 @@ class Learner:
 
     async def digest_of_sent(self, vector: Tensor, sent: Tensors) -> str:
         """`digest` of a model to train from, which has come in these tensors. They are hashed only once."""
-        if known := known_hash(vector):
+        flat = vector.detach().numpy()
+        if known := known_hash(flat):
             return known
         digest = await self.digest(vector)
-        if sent.buffers and is_view_of(vector, sent.buffers[0]):
+        if sent.buffers and is_view_of(flat, sent.buffers[0]):
             remember_hash(sent.buffers[0], digest)
         return digest
 

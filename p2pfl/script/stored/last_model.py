@@ -14,6 +14,7 @@ from p2pfl.group.member.older_models import ModelLinks, OlderModel, member_disk,
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.held import array_key
 from p2pfl.journal.state import dumped, parse
+from p2pfl.learn.known_hashes import known_hash
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.system.offload import offload
 
@@ -57,7 +58,8 @@ class LastModelFile:
     async def keep(self, rounds: int, params: Vector) -> None:
         """Write a global model from its own memory, to which nobody may write meanwhile. Raises JournalError."""
         async with self._turn:
-            model = OlderModel(_STAGE, rounds, await offload(len(params), vector_hash, params), self._home)
+            digest = known_hash(params) or await offload(len(params), vector_hash, params)
+            model = OlderModel(_STAGE, rounds, digest, self._home)
             if model == self.kept:  # The round is repeated.
                 return
             if self.kept is None or rounds <= self.kept.rounds:

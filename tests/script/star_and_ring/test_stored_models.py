@@ -9,8 +9,10 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from p2pfl.group.member.older_models import older_models_in
+from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.script.stored.group_model import stored_model
 from p2pfl.script.stored.last_model import LAST_MODEL, LastModelFile, last_model_in
+from p2pfl.sums.vectors import vector_hash
 from tests.script.star_and_ring.users_nodes import OnUsersNodes, new_group, run_sites
 
 pytestmark = pytest.mark.slow
@@ -103,6 +105,16 @@ def test_a_folder_without_a_model_differs_from_a_damaged_one(tmp_path):
     assert value(tmp_path / "copy", round=1) == 2
     shutil.rmtree(home / "course")
     assert error_of(tmp_path / "copy") is p2pfl.ConfigError
+
+
+async def test_a_model_that_its_masked_sum_has_hashed_is_not_hashed_again(tmp_path, monkeypatch):
+    params = np.arange(4, dtype=np.float32)
+    received = params.data
+    remember_hash(received, vector_hash(params))
+    monkeypatch.delattr("p2pfl.script.stored.last_model.vector_hash")
+    await LastModelFile(tmp_path, 1).keep(1, params)
+    [kept] = older_models_in(tmp_path)
+    assert kept.digest == vector_hash(kept.content())
 
 
 async def test_rounds_that_a_server_makes_again_replace_their_models(tmp_path):

@@ -71,7 +71,7 @@ def by_scikit_learn(weights: Weights, spec: TrainSpec) -> tuple[Weights, int, fl
     from sklearn.linear_model import LogisticRegression  # noqa: PLC0415 - only one of the sites has it
 
     x, y = mine()
-    model = LogisticRegression(warm_start=True, max_iter=spec.epochs, C=10)
+    model = LogisticRegression(warm_start=True, max_iter=spec.epochs)
     model.coef_, model.intercept_ = weights["1.weight"].astype(float), weights["1.bias"].astype(float)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about missing convergence, which is intended

@@ -44,7 +44,7 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
     with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.star_and_ring.entry", "tests.benchmarks.topology_cost"):
         figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
     assert all(map(math.isfinite, figures))
-    assert 0 < figures.held <= figures.peak
+    assert 0 < figures.held <= figures.peak + 2**20  # the kernel counts pages for each core, and sums them up late
 
 
 def test_memory_is_the_median_in_models_without_that_of_a_tiny_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from p2pfl.course.client.flower.roles import AppClient, AppServer, Deliver, Deli
 from p2pfl.course.hosting.joining.offers import CourseServer, CourseText, fetch_offer
 from p2pfl.course.hosting.node_process.process_options import ProcessOptions
 from p2pfl.course.status.stored import saved_status
-from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError
+from p2pfl.errors import ConfigError, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import rows_of
@@ -402,6 +402,17 @@ async def test_a_restarted_client_has_its_state_and_sees_no_message_twice(tmp_pa
                 found.append(as_bytes((await AppServer(hub, 2, 30.0).ask(1, message)).content))
     thread.shutdown()
     assert found == [b"a", b"a", b"ab"]
+
+
+async def test_a_client_without_a_link_is_listed_while_a_message_waits_for_it():
+    async with node_in(0, MemoryNetwork()) as hub:
+        server = AppServer(hub, 2, 30.0)
+        asking = asyncio.create_task(server.ask(1, Deliver("a", "train", "", 0, 60.0, as_tensors(b"a"))))
+        await asyncio.sleep(29)
+        assert await server.seats() == [1]
+        with pytest.raises(LinkError, match="no link for 30 s"):
+            await asking
+        assert await server.seats() == []
 
 
 async def test_a_client_obeys_only_the_server():

@@ -176,8 +176,12 @@ class AppServer:
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def seats(self) -> list[int]:
-        """The seats of the clients that are linked."""
-        return [seat for seat in range(1, self.clients + 1) if self.node.at(seat) is not None]
+        """The seats of the clients that are linked, or for which a message still waits.
+
+        Flower's strategies give a message up as soon as its node is not listed, which would cut `rejoin_seconds` short.
+        """
+        seats = range(1, self.clients + 1)
+        return [seat for seat in seats if self.node.at(seat) is not None or self._turns[seat].locked()]
 
     async def ask(self, seat: int, request: Deliver) -> Delivered:
         """The reply of a client, which gets one message at a time.

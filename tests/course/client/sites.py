@@ -109,9 +109,11 @@ async def federation(setup: Setup, home: Path) -> list[Weights]:
         return 20, {"loss": 1 / (round + 1)}
 
     seats = range(1, setup.topology.n)
+    tables = json.dumps(to_mapping(setup.config))
     try:
-        async with hub(home, json.dumps(to_mapping(setup.config))) as (address, run), asyncio.TaskGroup() as group:
-            clients = [group.create_task(client(home, seat, address, fit, score)) for seat in seats]
+        async with hub(home, tables, "--may-be-left-out") as (address, run), asyncio.TaskGroup() as group:
+            joining = (client(home, seat, address, fit, score, may_be_left_out=True) for seat in seats)
+            clients = [group.create_task(each) for each in joining]
             first = load_file((await run).path / "model.safetensors")
     except* P2pflError as errors:
         raise errors.exceptions[0] from None

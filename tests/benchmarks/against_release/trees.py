@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "b84f1ed0"
+RELEASE = "e1de840c"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -74,6 +74,14 @@ def as_proposed(honest: _State, base: _State, proposed: _State) -> _State:
 def upgraded_local_facts(about: Mapping[str, Any]) -> dict[str, Any]:
     """The facts about a site's local state. Format 7 has neither counted the rounds that it saw, nor noted devices.
 
-    Up to format 10, optimizers were saved only if the script named them.
+    Up to format 10, optimizers were saved only if the script named them. Format 11 has no tensors outside of the model.
     """
-    return {"seen": about["rounds"], "devices": [], "found": {}, **about}
+    found = {key: each if "form" in each else _without_outside(each) for key, each in about.get("found", {}).items()}
+    return {"seen": about["rounds"], "devices": [], "held": [], "has_drawn": False, **about, "found": found}
+
+
+def _without_outside(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """A found optimizer or scaler. A scaler ignores the further item of its state."""
+    _, (kind, items, versions) = entry["state"]
+    state = ["object", [kind, [*items, ["outside", ["dict", [], None]]], versions]]
+    return {**entry, "state": state, "form": "", "is_older": False, "is_on_trial": False}

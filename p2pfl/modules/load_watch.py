@@ -45,7 +45,15 @@ class LoadWatch:
         self._is_taken = True  # since the last update, like the next
         self._is_assigned = False
         self._token = object()
-        _script.set(self._token)  # `group.rounds` makes the watch, in the task or thread that trains
+        self.claim_steps()
+
+    def claim_steps(self) -> None:
+        """Count the steps in this task or thread as this loop's, also in those that it starts by asyncio."""
+        _script.set(self._token)
+
+    def is_own_step(self) -> bool | None:
+        """Whether the script of this loop is running; None in a thread of no loop."""
+        return _is_own_step(self._token)
 
     def note_taken(self) -> None:
         self._is_taken = True

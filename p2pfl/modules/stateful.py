@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["StateAccess", "access_to", "default_generators", "is_nnx"]
+from p2pfl.errors import require
+
+__all__ = ["StateAccess", "access_to", "default_generators", "is_nnx", "is_scheduler", "unseen_library"]
 
 _METHODS = (
     ("state_dict", "load_state_dict"),
@@ -35,11 +37,42 @@ def access_to(value: object) -> StateAccess | None:
     if is_nnx(value):
         nnx = sys.modules["flax.nnx"]
         return StateAccess(lambda: nnx.to_pure_dict(nnx.state(value)), partial(nnx.update, value))
+    if _is_of_keras(value, "Variable"):
+        return _access_to_variables([value])
+    if _is_of_keras(value, "Optimizer"):
+        is_built = getattr(value, "built", False)  # it gets its moments only then, so it could not take saved ones
+        require(is_built, "local has a Keras optimizer that is not built; call its build(model.trainable_variables)")
+        return _access_to_variables(getattr(value, "variables", []))
     for names in _METHODS:
         read, write = (getattr(value, name, None) for name in names)
         if callable(read) and callable(write) and not isinstance(value, type):
             return StateAccess(read, write)
     return None
+
+
+def _is_of_keras(value: object, kind: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get("keras"), kind, ()))
+
+
+def _access_to_variables(variables: list[Any]) -> StateAccess:
+    def write(values: list[Any]) -> None:
+        for variable, each in zip(variables, values, strict=True):
+            variable.assign(each)
+
+    return StateAccess(lambda: [each.numpy() for each in variables], write)
+
+
+def unseen_library(module: Any) -> str:
+    """The library whose optimizers may train a model, and which no hook shows. `module`: None for a pytree."""
+    if module is not None:
+        return "Keras" if any(_is_of_keras(each, "Layer") for each in module.modules()) else ""
+    return next((name for name in ("optax", "Keras") if name.lower() in sys.modules), "")
+
+
+def is_scheduler(value: object) -> bool:
+    """Those of torch, timm and accelerate have no common base, but all say so in its name."""
+    is_named = any("Scheduler" in kind.__name__ for kind in type(value).__mro__)
+    return is_named and hasattr(value, "load_state_dict")
 
 
 def is_nnx(value: object) -> bool:

@@ -151,6 +151,7 @@ class BlockingRounds[TreeT]:
         return bool(self._rounds)
 
     def __iter__(self) -> Iterator[BlockingRound[TreeT]]:
+        self._rounds.claim_steps()
         try:
             while (round := self._thread.run(self._rounds.advance)) is not None:
                 yield BlockingRound(round, self._thread)

@@ -206,7 +206,7 @@ class Group:
         momentum: float = 0,
         bits: int = 32,
         overlap: bool = False,
-        local: object = (),
+        local: object = None,
         outliers: Outliers = "warn",
         noise: NoisyTraining | None = None,
     ) -> GroupRounds[TreeT]:
@@ -225,7 +225,8 @@ class Group:
 
         `local`: a list of what belongs to this site, such as its optimizer, its scheduler, a personalized layer of the
         model, or a dict. It is never sent. It is saved in the folder after each round, with the default random
-        generators, and restored when the script resumes.
+        generators, and restored when the script resumes. Torch's optimizers need no name. With optax or Keras, pass
+        `local` even if it is empty.
 
         `outliers`: with "warn", a member whose update would ruin the model stops with PolicyError. With "skip", a
         member whose update is far too long withdraws from that mean instead. All members must pass the same.
@@ -518,7 +519,7 @@ class BlockingGroup:
         momentum: float = 0,
         bits: int = 32,
         overlap: bool = False,
-        local: object = (),
+        local: object = None,
         outliers: Outliers = "warn",
         noise: NoisyTraining | None = None,
     ) -> BlockingRounds[TreeT]:

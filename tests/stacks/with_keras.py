@@ -30,8 +30,9 @@ def weights(model):
 
 def federated(group, site):
     model = build(dropout_seed=site)
+    model.optimizer.build(model.trainable_variables)
     with group as entered:
-        for round in entered.rounds(model, ROUNDS):
+        for round in entered.rounds(model, ROUNDS, local=[model.optimizer]):
             train(model, site)
             round.average(weight=SIZES[site])
     return weights(model)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Real
 from typing import Any, Literal, get_args
@@ -43,6 +43,10 @@ class LoopSettings:
     local: tuple[Any, ...] = ()
     outliers: Outliers = "warn"
     noise: NoisyTraining | None = None
+    names_local: bool = False
+    """Whether the script has passed `local`, even an empty one."""
+    has_state: Callable[[], bool] = lambda: False
+    """Says whether the loop saves a local state by now. Only then must a back end keep the start of a round."""
 
     @property
     def is_endless(self) -> bool:
@@ -61,7 +65,9 @@ class LoopSettings:
         require(overlap in (True, False), f"overlap is {overlap!r}; it must be True or False")
         require(count < ENDLESS or not overlap, "overlap gives one model only at the loop's end, so pass a count")
         require(outliers in get_args(Outliers), f'outliers is {outliers!r:.100}; it must be "warn" or "skip"')
-        return cls(min(int(count), ENDLESS), float(momentum), bits, bool(overlap), local_objects(local), outliers)
+        count = min(int(count), ENDLESS)
+        objects = local_objects(local)
+        return cls(count, float(momentum), bits, bool(overlap), objects, outliers, names_local=local is not None)
 
 
 def local_objects(local: Any) -> tuple[Any, ...]:

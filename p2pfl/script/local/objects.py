@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
 from itertools import cycle
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.state import Pieces, dump
+from p2pfl.modules.same_memory import arrays_in, same_memory
 from p2pfl.modules.stateful import access_to, default_generators
 from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.sums.trees.walk import check_depth
@@ -20,9 +22,18 @@ from p2pfl.text import joined
 from p2pfl.wire.arrays import is_array, is_torch
 
 if TYPE_CHECKING:
-    from p2pfl.modules.optimizers import FoundOptimizers
+    from p2pfl.modules.optimizers import FoundOptimizers, LoopTensors
 
-__all__ = ["LocalObjects"]
+__all__ = ["LocalObjects", "WaitingState"]
+
+
+class WaitingState(NamedTuple):
+    """The saved state of an optimizer that the script builds or completes only within its loop."""
+
+    load: Callable[[Any], None]
+    """Takes an object with `state_dict` and `load_state_dict`."""
+    is_on_trial: bool
+    """See `FoundOptimizers.on_trial`."""
 
 
 class LocalObjects:
@@ -40,7 +51,8 @@ class LocalObjects:
         self.found: FoundOptimizers | None = None
         self.named = objects
         self._objects = objects  # without those that are found
-        self.waiting: dict[str, Callable[[Any], None]] = {}  # each loads a saved optimizer that is not built yet
+        self.waiting: dict[str, WaitingState] = {}  # by form if it trains tensors outside of the model, or else by key
+        self._firsts = weakref.WeakValueDictionary(arrays_in(list(objects)))
         self._devices: list[str] = []
 
     def __bool__(self) -> bool:
@@ -49,15 +61,17 @@ class LocalObjects:
     def __str__(self) -> str:
         return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])
 
-    def find(self, name_of: Callable[[Any], str]) -> None:
-        """Add the torch optimizers of the model; see `FoundOptimizers`."""
+    @property
+    def is_lasting(self) -> bool:
+        """Whether any of them is known to outlive a round."""
+        return bool(self.named or self._kept() or any(not each.is_on_trial for each in self.waiting.values()))
+
+    def find(self, model: LoopTensors) -> None:
+        """Add the torch optimizers of the loop; see `FoundOptimizers`."""
         from p2pfl.modules.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
 
-        self.found = FoundOptimizers(name_of, list(_members(self.named, set())))
+        self.found = FoundOptimizers(model, list(_members(self.named, set())))
         self._objects = [each for each in self.named if not self.found.covers(each)]
-
-    def objects(self) -> tuple[Any, ...]:
-        return *self.named, *self._kept().values()
 
     def steppers(self) -> list[Any]:
         """The objects one by one, also within dicts and lists, and with each found optimizer and scheduler."""
@@ -106,21 +120,36 @@ class LocalObjects:
         objects = [packer.pack(each, f"local[{number}]") for number, each in enumerate(self._objects)]
         generators = {name: packer.pack(each, name) for name, each in default_generators().items()}
         facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
-        return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer)})
+        return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer), "held": self._held()})
+
+    def _held(self) -> list[str]:
+        """The paths that still have their first arrays. The script changes those in place, and may hold them too."""
+        arrays = arrays_in(list(self.named))
+        return [repr(path) for path, array in arrays.items() if self._firsts.get(path) is array]
 
     def pack_found(self, packer: Packer) -> dict[str, Any]:
         """One that cannot be saved is left out, and becomes `found.problem`."""
+        found = self.found
+        if found is None:
+            return {}
         packed = {}
-        for key, each in self._kept().items():
-            assert self.found is not None, "it has found them"
+        kept = found.kept()
+        for key, each in (found.on_trial() | kept).items():
             try:
                 state = packer.pack(each.state_dict(), "its state")
             except Exception as error:  # noqa: BLE001 - the class may be the user's own
-                problem = error.problem if isinstance(error, ConfigError) else error
-                cause = f"the {key.split()[0]} cannot be kept ({problem})"
-                self.found.problem = cause, "give it a state_dict with only tensors, numbers and texts"
-            else:
-                packed[key] = {"state": ["object", state], "has_stepped": self.found.has_stepped(each)}
+                if key in kept:
+                    problem = error.problem if isinstance(error, ConfigError) else error
+                    cause = f"the {key.split()[0]} cannot be kept ({problem})"
+                    found.problem = cause, "give it a state_dict with only tensors, numbers and texts"
+                continue
+            packed[key] = {
+                "state": ["object", state],
+                "form": each.form if hasattr(each, "outside") and each.outside() else "",
+                "has_stepped": found.has_stepped(each),
+                "is_older": found.is_older(each),
+                "is_on_trial": key not in kept,
+            }
         return packed
 
     def load(self, arrays: Mapping[str, Any], about: Mapping[str, Any], tensors: Iterable[Any], cure: str) -> None:
@@ -129,8 +158,10 @@ class LocalObjects:
         moves = dict(zip(about["devices"], cycle(present)))
         unpacker = Unpacker(arrays, tensors, moves, present[0])
         given = self.settings()  # only a found optimizer can take a changed one
-        for number, (packed, each) in enumerate(zip(about["objects"], self._matching(about, cure), strict=False)):
-            _load(unpacker, packed, f"local[{number}], a {type(each).__name__},", cure, each)
+        held = set(about["held"])
+        with same_memory(list(self.named), lambda path, _: repr(path) in held):
+            for number, (packed, each) in enumerate(zip(about["objects"], self._matching(about, cure), strict=False)):
+                _load(unpacker, packed, f"local[{number}], a {type(each).__name__},", cure, each)
         for name, restored in self.settings().items():
             first = about.get("settings", {}).get(name)
             if first is not None and given.get(name, first) not in (first, restored):
@@ -138,18 +169,30 @@ class LocalObjects:
                     f"the script now sets {name} to {given[name]:g}, which the saved {restored:g} would replace; set "
                     f"it within the loop, in param_groups, or {cure}"
                 )
-        kept = self._kept()
-        for key, entry in about["found"].items():
-            loading = partial(_load, unpacker, entry["state"], f"the {key.split()[0]}", cure)
-            if key in kept:
-                loading(kept[key])
-            elif entry["has_stepped"]:  # and is no leftover of an earlier loop
-                self.waiting[key] = loading
+        self._load_found(about["found"], unpacker, cure)
         saved = about["generators"]
         moved = {new: saved[old] for old, new in moves.items() if old in saved}
         for name, generator in default_generators().items():
             if packed := moved.get(name, saved.get(name)):
                 unpacker.load(packed, generator)
+
+    def _load_found(self, entries: Mapping[str, Any], unpacker: Unpacker, cure: str) -> None:
+        kept = self._kept()
+        taken: list[Any] = []
+        for key, entry in entries.items():
+            loading = partial(_load, unpacker, entry["state"], f"the {key.split()[0]}", cure)
+            form = entry["form"]
+            target = kept.get(key)
+            # A key says nothing of tensors outside of the model, so it may have passed to another optimizer.
+            if target is not None and form and (target.form != form or target in taken):
+                target = None
+            if target is None and entry["is_older"] and self.found is not None:
+                target = self.found.adopt(key, form, taken)
+            if target is not None and not entry["is_on_trial"]:
+                taken.append(target)
+                loading(target)
+            elif entry["has_stepped"]:  # and is no leftover of an earlier loop
+                self.waiting[form or key] = WaitingState(loading, entry["is_on_trial"])
 
     def _matching(self, about: Mapping[str, Any], cure: str) -> list[Any]:
         """The object for each one in a save, which may have optimizers and schedulers that are now found instead."""

@@ -7,21 +7,24 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from time import monotonic
-from typing import Any, NamedTuple
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.errors import ConfigError
 from p2pfl.formats.group_states import upgraded_local_facts
 from p2pfl.node.events import Event, Note, Trouble
 from p2pfl.privacy.gate import Gate
+from p2pfl.script.local.draws import DrawWatch
 from p2pfl.script.local.files import LocalFiles, SavedState, SiteRanks
+from p2pfl.script.local.first_steps import FirstSteps
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.sums.trees.packing import Packer
 
+if TYPE_CHECKING:
+    from p2pfl.modules.optimizer_state import OptimizerState
+
 __all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
 
-_SLOW_SECONDS = 2.0  # a shorter save is always made
-_PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
 _SCHEDULE = "a scheduler in the local state is off by the same number of rounds, unless you step it by round.number"
 
 
@@ -64,6 +67,8 @@ class LoopPlace(NamedTuple):
     """Whether a site gets only some of the rounds by design. That needs no warning."""
     is_replay: bool = False
     """Whether the first round begins from its own start, although it has its mean; see unended.py."""
+    last_counted: int = 0
+    """A round, from 1, whose mean has this site; the latest one, as far as the topology knows it."""
 
 
 class LocalState:
@@ -77,17 +82,26 @@ class LocalState:
         self._tell = tell
         self._files: LocalFiles | None = None
         self._rounds = 0  # after which the objects have their present state
+        self._number = 0  # of the present round
         self._seen = 0  # the rounds that they have taken part in
         self._first_settings: dict[str, float] = {}  # as the script has given them at its first start
         self._pace = 1.0  # the rounds of the group for each of those, when they were loaded
         self._is_saved = True
-        self._last_save_ended = 0.0
-        self._last_save_seconds = 0.0
+        self._has_ended_round = False  # since the loop began
+        self._saves = False  # whether the last round was saved, as it is if any rank needs that
+        self._steps: FirstSteps | None = None  # with a folder
+        self._draws: DrawWatch | None = None  # likewise
+        self._missing: tuple[str, str] | None = None  # the cause and the cure, if the folder lacks some of its state
+        self._problem: tuple[str, str] | None = None  # the same, if an optimizer could not be restored
         self._has_failed = False  # in the last save
-        self._has_told_of_slowness = False
         self._skips_rounds = False
         self._process = os.getpid()
         self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a restart would need a save, if only for the generators that shuffle the data."""
+        return bool(self._objects) or (self._draws is not None and self._draws.has_drawn)
 
     def restore(
         self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_in_vain: bool = False
@@ -113,9 +127,13 @@ class LocalState:
         saved = files.read(is_usable)
         for problem in files.problems:
             self._tell(LocalStateDamaged(problem))
+        if self._ranks.rank == 0:  # only the speaker's findings reach the gate
+            self._steps = FirstSteps(Path(place.home), place.stage, place.origin)
         if saved is None:
+            self._draws = DrawWatch(has_drawn=False)
             self._objects.file({})  # what cannot be saved is refused before any training
-            if rounds and self._objects and not place.skips_rounds:
+            self._find_missing(place, 0, rounds + is_in_vain, goes_on=goes_on)
+            if rounds and self._objects and not (place.skips_rounds or self._missing):
                 self._tell_of_missing(files, rounds)
             return False
         saved = saved._replace(about=upgraded_local_facts(saved.about))
@@ -128,38 +146,86 @@ class LocalState:
             rounds += 1
             self._rounds = rounds
         self._pace = rounds / max(self._seen, 1)
-        lacking = rounds - saved.about["rounds"]
-        if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
-            self._tell_of_distance(rounds)
-        elif goes_on and saved.about["is_cut_short"]:
-            self._tell_of_cut(rounds)
+        self._draws = DrawWatch(has_drawn=saved.about["has_drawn"])
+        self._find_missing(place, saved.about["rounds"], rounds, goes_on=goes_on)
+        if self._missing is None:
+            self._tell_of_lag(saved, goes_on=goes_on)
         return True
 
-    def _restore_at_step(self, key: str, state: Any) -> bool:
+    def _find_missing(self, place: LoopPlace, saved: int, rounds: int, *, goes_on: bool) -> None:
+        """Note if the site has been counted in a round after the `saved` ones, as after an old backup is restored."""
+        assert self._files is not None, "it has a folder"
+        counted = min(place.last_counted, rounds)
+        # A kill just after a mean costs that round's state if the others go on. The run is then no unbroken one anyway.
+        allowed = 1 if counted < rounds else 0
+        if counted - saved > allowed and (goes_on or self._objects.named):
+            self._missing = (
+                f"this site was counted in round {counted}, but {self._files.pattern} has the local state of "
+                f"{_rounds(saved)}",
+                "restore the latest of those files",
+            )
+
+    def _restore_at_step(self, key: str, state: OptimizerState, is_new: bool) -> bool:
         """Load an optimizer that the script has built or completed only within the loop."""
-        loading = self._objects.waiting.pop(key, None)
-        if loading is not None:
-            loading(state)
+        found = self._objects.found
+        assert found is not None, "it has seen the step"
+        waiting = self._objects.waiting.pop(state.form, None) or self._objects.waiting.pop(key, None)
+        if waiting is not None and is_new and not self._was_kept(state, is_on_trial=waiting.is_on_trial):
+            waiting = None
+
+        def load(saved: dict[str, Any]) -> None:
+            if not state.load_at_step(saved, found.model.tensors, is_new=is_new):
+                cause = f"the {state.kinds} trains tensors outside of the model, which the restart could not restore"
+                self._problem = cause, "build it before the loop, and name it in local="
+
+        if waiting is not None:
+            waiting.load(SimpleNamespace(state_dict=dict, load_state_dict=load, param_groups=state.param_groups))
         state.undo_catching_up(self._pace)
-        return loading is not None
+        return waiting is not None
+
+    def _was_kept(self, state: OptimizerState, *, is_on_trial: bool) -> bool:
+        """Whether this round had the saved optimizer before the restart, and not a new one."""
+        had_moments = None if self._steps is None else self._steps.had_moments(state.form, self._number)
+        if is_on_trial:
+            return bool(had_moments) and not state.has_moments
+        return had_moments is not False
+
+    def _note_step(self, state: OptimizerState) -> None:
+        if self._steps is not None:
+            self._steps.note(state, self._number, is_in_vain=self.is_round_in_vain)
 
     def check_saved(self, gate: Gate) -> None:
-        """Raises PolicyError if a restart would lose an optimizer or a schedule. Without a folder, nothing resumes."""
-        found = self._objects.found
-        if found is None or self._files is None:
+        """Raises PolicyError if a restart has lost some state, or would lose it. Without a folder, nothing resumes."""
+        if self._files is None:
             return
-        if self._last_save_ended == 0:  # from then on, each save finds out
+        missing = self._missing if self._objects.is_lasting else None
+        for problem in (missing, self._problem, self._steps and self._steps.problem):
+            if problem is not None:
+                gate.stop("unsaved_state", *problem)
+        found = self._objects.found
+        if found is None:
+            return
+        if not self._has_ended_round:  # from then on, each save finds out
             self._objects.pack_found(Packer())
         found.check_twins()
         if found.problem is not None:
             cause, cure = found.problem
-            gate.stop("unsaved_state", f"{cause}, so a restart would lose its state", cure)
+            gate.stop("unsaved_state", f"{cause}, so a restart cannot restore the training", cure)
+
+    def end_training(self) -> None:
+        """Call it when the script asks for the mean."""
+        if self._draws is not None:
+            self._draws.look()
 
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
         if self._objects.found is not None:
             self._objects.found.round += 1
             self._objects.found.restore = self._restore_at_step
+            self._objects.found.note_step = self._note_step
+        if self._steps is not None:
+            self._steps.begin_round()
+        self._number = number
         if self.is_round_in_vain:
             return
         if number > self._rounds and self._files is not None and not self._skips_rounds:
@@ -178,35 +244,39 @@ class LocalState:
         about = upgraded_local_facts(saved.about)
         if about["rounds"] < self._rounds and not about["kinds"]:
             about["generators"] = {}  # an update that has left since may have their next numbers as its noise
+        if about["rounds"] != self._rounds:  # it was saved only once, and has long been replaced
+            about["found"] = {key: each for key, each in about["found"].items() if not each["is_on_trial"]}
         self._objects.load(saved.arrays, about, tensors, cure)
 
-    def end_round(self, *, is_last: bool, is_skipped: bool = False) -> None:
-        """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
+    def end_round(self, *, is_skipped: bool = False) -> None:
+        """Save the objects. Raises ConfigError."""
         with self._turn:
             self._rounds += 1
             self._seen += 1
+            self._has_ended_round = True
+            self._missing = None
             while self._objects.waiting and not is_skipped:  # a quiet round may build no optimizer
-                kind = self._objects.waiting.popitem()[0].split()[0]
-                self._tell(Note(f"the script no longer has the {kind} of its last start, so that state is dropped"))
-            if (files := self._files) is None or not self._objects:
+                key, waiting = self._objects.waiting.popitem()
+                if not waiting.is_on_trial:
+                    kind = key.split()[0]
+                    self._tell(Note(f"the script no longer has the {kind} of its last start, so that state is dropped"))
+            if (files := self._files) is None:
                 return
-            began = monotonic()
-            is_slow = self._last_save_seconds > _SLOW_SECONDS
-            is_early = is_slow and began - self._last_save_ended < _PAUSE * self._last_save_seconds
-            if any(self._ranks.exchange(is_early)) and not is_last:
-                self._is_saved = False
-                self._tell_of_slowness()
-                return
-            self._note_save(files.agree(self._write(files, is_cut_short=False)))
-            self._last_save_ended = monotonic()
-            self._last_save_seconds = self._last_save_ended - began
+            if self._steps is not None:
+                self._steps.end_round()
+            # Ranks load only a save that all of them have.
+            self._saves = any(self._ranks.exchange(self.is_needed))
+            if self._saves:
+                self._note_save(files.agree(self._write(files, is_cut_short=False)))
 
     def leave(self, *, has_averaged: bool) -> None:
         """Save what is due when the script leaves its loop. `has_averaged`: whether it leaves a round after the mean.
 
         It waits for no other rank, since that may be stuck in a collective after an error.
         """
-        if self._files is None or not self._objects or os.getpid() != self._process:  # a forked child drops its copy
+        if (
+            self._files is None or not (self._saves or self.is_needed) or os.getpid() != self._process
+        ):  # a forked child drops its copy
             return
         with self._turn:
             if self.is_round_in_vain or (self._is_saved and not has_averaged):
@@ -219,8 +289,9 @@ class LocalState:
                 self._tell(LocalStateUnsaved(str(error)))
 
     def _write(self, files: LocalFiles, *, is_cut_short: bool) -> str:
-        facts = {"rounds": self._rounds, "is_cut_short": is_cut_short, "settings": self._first_settings}
-        return files.write(lambda about: self._objects.file(about | facts | {"seen": self._seen}))
+        facts: dict[str, Any] = {"rounds": self._rounds, "is_cut_short": is_cut_short, "settings": self._first_settings}
+        facts |= {"seen": self._seen, "has_drawn": self._draws is not None and self._draws.has_drawn}
+        return files.write(lambda about: self._objects.file(about | facts))
 
     def _note_save(self, problem: str) -> None:
         if problem and not self._has_failed:
@@ -230,6 +301,13 @@ class LocalState:
         self._is_saved = not problem
 
     # -- sentences ---------------------------------------------------------------------------------------------------
+
+    def _tell_of_lag(self, saved: SavedState, *, goes_on: bool) -> None:
+        lacking = self._rounds - saved.about["rounds"]
+        if (lacking > 0 or (lacking and goes_on)) and not self._skips_rounds:
+            self._tell_of_distance(self._rounds)
+        elif goes_on and saved.about["is_cut_short"] and str(self._objects):
+            self._tell_of_cut(self._rounds)
 
     def _tell_of_distance(self, rounds: int) -> None:
         lacking = rounds - self._seen
@@ -252,16 +330,6 @@ class LocalState:
             f"({self._objects}) lacks the rest of that round, such as the step of a scheduler"
         )
         self._tell(LocalStateBehind(sentence, 0))
-
-    def _tell_of_slowness(self) -> None:
-        if not self._has_told_of_slowness:
-            self._has_told_of_slowness = True
-            seconds = self._last_save_seconds
-            sentence = (
-                f"saving the local state takes {seconds:.0f} s, so it is saved only at the end and about every "
-                f"{(_PAUSE + 1) * seconds:.0f} s. To save it after each round, use a faster disk or longer rounds"
-            )
-            self._tell(Note(sentence))
 
 
 def _rounds(count: int) -> str:

@@ -10,13 +10,14 @@ import math
 import weakref
 from collections.abc import Callable, Hashable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
-from copy import copy
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from p2pfl.errors import ConfigError
-from p2pfl.modules.stateful import access_to
+from p2pfl.modules.same_memory import arrays_in, same_memory
+from p2pfl.modules.stateful import access_to, is_scheduler
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.sums.vectors import Vector
@@ -34,7 +35,7 @@ class ScheduleMark:
     """
 
     def __init__(self, objects: Sequence[Any]) -> None:
-        self.schedulers = [(weakref.ref(each), each.state_dict()) for each in objects if _is_scheduler(each)]
+        self.schedulers = [(weakref.ref(each), each.state_dict()) for each in objects if is_scheduler(each)]
         self._optimizers = [(weakref.ref(each), _rates_of(each)) for each in objects if hasattr(each, "param_groups")]
 
     def rewind(self) -> None:
@@ -43,7 +44,8 @@ class ScheduleMark:
                 scheduler.load_state_dict(state)
         for reference, rates in self._optimizers:
             for group, settings in zip(getattr(reference(), "param_groups", ()), rates, strict=False):
-                group.update(settings)
+                with same_memory(group):
+                    group.update(deepcopy(settings))
 
 
 class _Copy(Packer):
@@ -54,6 +56,7 @@ class _Copy(Packer):
         self.has_floats = False  # in a tensor or an array
         self.faults = 0  # the numbers that are not finite; a mask or a best loss may have some from the start
         self.packed = self.pack(value, "local")
+        self.held = weakref.WeakValueDictionary(arrays_in(value))
 
     def _pack(self, value: Any, name: str) -> Any:
         if isinstance(value, float):
@@ -135,7 +138,9 @@ class FiniteState:
 
 
 def _load(part: _Part, last: _Copy, tensors: list[Any]) -> None:
-    Unpacker(last.arrays, tensors, {}, "cpu").load(last.packed, part.value)
+    # An array that the round has put in place of another may be part of something else, so it is not written.
+    with same_memory(part.value, lambda path, array: last.held.get(path) is array):
+        Unpacker(last.arrays, tensors, {}, "cpu").load(last.packed, part.value)
     if part.owner is not None:
         part.owner.update(part.value)
 
@@ -149,10 +154,4 @@ def _drop(part: _Part) -> None:
 
 
 def _rates_of(optimizer: Any) -> list[dict[str, Any]]:
-    return [{key: copy(group[key]) for key in _SCHEDULED if key in group} for group in optimizer.param_groups]
-
-
-def _is_scheduler(value: Any) -> bool:
-    """Those of torch, timm and accelerate have no common base, but all say so in its name."""
-    is_named = any("Scheduler" in kind.__name__ for kind in type(value).__mro__)
-    return is_named and hasattr(value, "load_state_dict")
+    return [{key: deepcopy(group[key]) for key in _SCHEDULED if key in group} for group in optimizer.param_groups]

@@ -153,9 +153,14 @@ class GroupRounds[ModelT]:
         )
 
     def __aiter__(self) -> AsyncIterator[GroupRound[ModelT]]:
+        self.claim_steps()
         iterator = _Iterator(self, self._task)
         weakref.finalize(iterator, self.close)  # `break` drops it at once, and would finalise a generator only later
         return iterator
+
+    def claim_steps(self) -> None:
+        """Call it in the task or thread that iterates, since a script may make several loops before it runs one."""
+        self._model.watch.claim_steps()
 
     # -- the start of a round ----------------------------------------------------------------------------------------
 
@@ -201,6 +206,13 @@ class GroupRounds[ModelT]:
         if is_restored:
             # A local object may hold the model or its master weights, and may have put older ones back.
             self._script.load(*self._global_model())
+        await self._check_restored(goes_on=round is not None)
+
+    async def _check_restored(self, *, goes_on: bool) -> None:
+        """Raises PolicyError. It is a coroutine for the same reason as `_place`."""
+        if goes_on and self._backend.place.home is not None:
+            self._script.check_named(self._backend.gate)
+        self._script.check_saved(self._backend.gate)
 
     async def _place(self) -> LoopPlace:
         """The place of this loop's saved state. It is a coroutine because other ranks have to ask rank 0 for it."""
@@ -259,7 +271,7 @@ class GroupRounds[ModelT]:
 
     async def _open(self) -> None:
         """Read and check the model, offer it as the first weights, and get the global model."""
-        backend = await self._begin(self, replace(self._settings, local=self._script.local.objects()))
+        backend = await self._begin(self, replace(self._settings, has_state=self._script.has_state))
         self._model.share_followers(backend.begun_names())
         async with backend.opening(self._model):
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from p2pfl.modules.stateful import unseen_library
 from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import memory_of, shared_model
@@ -47,13 +48,12 @@ class ScriptState:
         objects = LocalObjects(settings.local)
         self.model = shared_model(model, objects.personal())
         self.local = objects
-        may_have_optimizer = self.model.module is not None or any(map(is_torch, self.model.tensors()))
-        self.needs_restoring = bool(objects) or may_have_optimizer
+        self.needs_restoring = True
         self._notices: deque[Event] = deque()  # from other threads, too
-        self._local = LocalState(objects, ranks, self._notices.append) if self.needs_restoring else None
+        self._local = LocalState(objects, ranks, self._notices.append)
         self._changes = ChangeWatch(self.model)
         self._has_overlap = settings.overlap
-        self._count = settings.count
+        self._names_local = settings.names_local
         self._is_endless = settings.is_endless
         self._finite: FiniteState | None = None  # in an endless loop, once the state is restored
         self._has_told_of_undoing = False
@@ -68,22 +68,36 @@ class ScriptState:
         self._has_told_of_score = False
 
     def find_optimizers(self) -> None:
-        """Call it before the loop opens, since the back end keeps the start of a round only for a local state."""
-        if self.local.found is not None or self._local is None or "torch.optim" not in sys.modules:
+        """Call it before the loop opens, so that the script has not yet changed their settings."""
+        if self.local.found is not None or not self.needs_restoring or "torch.optim" not in sys.modules:
             return
+        from p2pfl.modules.optimizers import LoopTensors  # noqa: PLC0415 - needs torch
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
 
         leaves = walk([self.model.shared(), personal_tensors(self.local.personal())])[0]
-        if self.model.module is None:  # a state dict has other objects for the same memory
-            places = {memory_of(leaf): name for name, leaf in leaves}
-            self.local.find(lambda tensor: "" if hasattr(tensor, "materialize") else places.get(memory_of(tensor), ""))
-        else:
-            names = {id(leaf): name for name, leaf in leaves}
-            self.local.find(lambda tensor: names.get(id(tensor), ""))
+        tensors = [leaf for _, leaf in leaves if is_torch(leaf)]
+        # A state dict has other objects for the same memory.
+        identity = _memory_unless_lazy if self.model.module is None else id
+        names = {identity(leaf): name for name, leaf in leaves}
+        model = LoopTensors(tensors, lambda tensor: names.get(identity(tensor), ""), self.model.watch.is_own_step)
+        self.local.find(model)
+
+    def has_state(self) -> bool:
+        """Whether a restart would need more than the global model."""
+        return self._local.is_needed
+
+    def check_named(self, gate: Gate) -> None:
+        """Call it before the first round of a loop with a folder. Raises PolicyError."""
+        library = unseen_library(self.model.module)
+        if library and not self._names_local:
+            gate.stop(
+                "unsaved_state",
+                f"p2pfl cannot find the optimizers of {library}, so a restart would lose their state",
+                "name that state in group.rounds(..., local=[...]), or pass local=[] if none outlives a round",
+            )
 
     def check_saved(self, gate: Gate) -> None:
-        if self._local is not None:
-            self._local.check_saved(gate)
+        self._local.check_saved(gate)
 
     def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         """Give the model these numbers."""
@@ -93,7 +107,6 @@ class ScriptState:
     async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
         """See `LocalState.restore`."""
         local = self._local
-        assert local is not None, "it needs restoring"
         self.needs_restoring = False
         found = self.local.found
         if self._is_endless:  # its sites come and go, so a state that lacks some rounds needs no note
@@ -111,26 +124,26 @@ class ScriptState:
         """Call it once the next round is known. `rounds`: those of the global model. Raises ConfigError."""
         deferred = self._deferred
         self._deferred = None
-        if deferred is None or self._local is None:
+        if deferred is None:
             return
         if rounds > deferred:  # the others have made its mean meanwhile, so it has been a round like any other
-            await self._in_thread(partial(self._local.end_round, is_last=rounds >= self._count, is_skipped=True))
+            await self._in_thread(partial(self._local.end_round, is_skipped=True))
         elif self._schedule.schedulers:  # the script will step them again for the same round
             self._schedule.rewind()
 
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
         self._changes.forget_finding()
-        if self._local is not None:
-            unsaved = (part for each in self._unsaved for part in each.parts())
-            self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
-            self._local.begin_round(number)
-            self._tell()
+        unsaved = (part for each in self._unsaved for part in each.parts())
+        self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
+        self._local.begin_round(number)
+        self._tell()
 
     def begin_average(self, number: int) -> None:
         if self._round == _OpenRound(number, "training"):
             self._round = _OpenRound(number, "averaging")
             self._changes.forget_load()
+            self._local.end_training()
 
     async def undo_training(self) -> bool:
         """Reload the last finite local state, after a bad update. Returns whether that has changed anything."""
@@ -151,18 +164,18 @@ class ScriptState:
         local = self._local
         if ended.point == "deferred":
             self._deferred = ended.number
-        if local is not None and not local.is_round_in_vain:
+        if not local.is_round_in_vain:
             await self._in_thread(partial(self._save, local, ended))
         self._edit = await offload(self._changes.numel, self._changes.edit)
         # This follows the review, since a local object may hold the model, and put older weights back.
-        if local is not None and local.is_round_in_vain:
+        if local.is_round_in_vain:
             await self._in_thread(partial(local.undo_round, self.model.tensors()))
         self._tell()
 
     def _save(self, local: LocalState, ended: _OpenRound) -> None:
         self._keep_finite(ended)
         if ended.point != "deferred":  # a restart gets that round again, and must begin it as this start has
-            local.end_round(is_last=ended.number + 1 >= self._count, is_skipped=ended.is_skipped)
+            local.end_round(is_skipped=ended.is_skipped)
 
     def _keep_finite(self, ended: _OpenRound) -> None:
         """Call it before each save. A moment that has overflowed, or an empty batch, leaves the update finite."""
@@ -201,10 +214,10 @@ class ScriptState:
                 f"{edit.name}; to keep it, make it before round.average() or after the loop"
             )
         # At any other point, the state may be in mid-step, or have the steps of a round that is still to come.
-        if self._local is not None and left is not None and left.point == "averaged":
+        if left is not None and left.point == "averaged":
             self._keep_finite(left)
             self._local.leave(has_averaged=True)
-        elif self._local is not None and left is None and self._deferred is None:
+        elif left is None and self._deferred is None:
             self._local.leave(has_averaged=False)
         self._tell()
 
@@ -236,3 +249,8 @@ class ScriptState:
     def _tell(self) -> None:
         while self._notices:
             self._emit(self._notices.popleft())
+
+
+def _memory_unless_lazy(tensor: Any) -> Hashable:
+    """The parameter of a lazy layer has no memory before its first batch."""
+    return id(tensor) if hasattr(tensor, "materialize") else memory_of(tensor)

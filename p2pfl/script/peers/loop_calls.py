@@ -108,9 +108,13 @@ class LoopCalls:
     @property
     def place(self) -> LoopPlace:
         home = self._member.site.run.home
-        return LoopPlace(
-            None if home is None else str(home), self.stage, self._facts.origin, is_replay=self.replayed is not None
-        )
+        # The tally has only the number of this member's means, so the last of them was in that round or a later one.
+        counted = self._own_means
+        if counted and self.node.seat in self.common.seats:
+            counted = self.common.rounds
+        folder = None if home is None else str(home)
+        is_replay = self.replayed is not None
+        return LoopPlace(folder, self.stage, self._facts.origin, is_replay=is_replay, last_counted=counted)
 
     @property
     def patience(self) -> float:
@@ -177,7 +181,7 @@ class LoopCalls:
         self.form = form
         home = self._member.site.run.home
         # With overlap, a round begins from the site's own training, which no global model brings back.
-        if self._settings.local and home is not None and not self._settings.overlap:
+        if home is not None and not self._settings.overlap:
             self._start_file = StartFile(home, self.place, form.layout)
 
         await self._begin_checks(checks, first)
@@ -318,7 +322,8 @@ class LoopCalls:
         if self.replayed is not None:  # its mean is made, and the checks would compare the update with that
             return await self._replayed_mean(read, self.replayed.rounds)
         common = self.common
-        if self._start_file is not None and common.rounds == self.program.position.round:
+        is_present = common.rounds == self.program.position.round
+        if self._start_file is not None and is_present and self._settings.has_state():
             await self._start_file.keep(RoundStart(common.content, common.rounds))
         call = await self.mean_call(read, weight, is_overlapped=False)
         call.may_skip = self._may_defer(weight)

@@ -87,6 +87,10 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
 
         return LoopPlace(*await self._voice.spoken("the next round", speak))
 
+    async def _check_restored(self, *, goes_on: bool) -> None:
+        work = super()._check_restored
+        await self._voice.spoken("the next round", lambda _: work(goes_on=goes_on))
+
     async def _average(self, round: GroupRound[ModelT], weight: float) -> RoundEnd:
         if round is not self._round or self._has_left:
             raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")

@@ -117,13 +117,16 @@ class CourseLoop:
         self._is_first_mean_lost = False  # It was lost before a restart, and the others wait in a call after it.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
+        self._last_counted = 0  # See `LoopPlace`. It is found when the script enters the loop.
         self._has_finished = False  # This script has called `group.finish`.
         self._is_abandoned = False  # The loop has raised, since a site without consent will not come back.
 
     @property
     def place(self) -> LoopPlace:
         home = self._home
-        return LoopPlace(str(home.path), int(ScriptStage.LOOP), home.facts.run, not self._course.is_in_step)
+        stage = int(ScriptStage.LOOP)
+        skips_rounds = not self._course.is_in_step
+        return LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, last_counted=self._last_counted)
 
     @property
     def patience(self) -> float:
@@ -179,9 +182,8 @@ class CourseLoop:
         own = FirstTensors(layout, self.common.content, self._statistics, self.gate)
         self._first = OwnFirstWeights(self._seat, self._model, self._vector, own)
         self._final = FinalWeights(program, self._trainings, self._vector.layout, self._settings.count)
-        self._unended = UnendedRound(self._home, layout)
-        unended = self._unended if self._settings.local else None
-        self._updates = UpdateSender(program, layout, self._vector, self._hooks, self._checks, unended)
+        self._unended = UnendedRound(self._home, layout, self._settings.has_state)
+        self._updates = UpdateSender(program, layout, self._vector, self._hooks, self._checks, self._unended)
 
     async def _agree_on_rounds(self, own: int) -> None:
         """The course needs its number of rounds, which the hub takes from the scripts' reports. Raises ConfigError."""
@@ -282,6 +284,7 @@ class CourseLoop:
         """Choose the first round of this process: the one that is `due`, or an earlier one after a restart."""
         # The comparison needs the course's model, which a repeated round may replace.
         await self._first.replace_by(self.common)
+        self._last_counted = await self._misses.last_counted(self.common.rounds)
         first = due
         repeated = await self._go_back()
         if repeated is not None:

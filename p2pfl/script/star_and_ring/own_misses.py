@@ -76,16 +76,30 @@ class OwnMisses:
 
     async def catch_up(self, rounds: int) -> None:
         """Get the tally for a model with so many rounds, if the script has skipped some of them."""
-        seat = self._seat
-        # After a run that this site has seen to its end, the server may be gone.
-        if rounds <= self._tallied or not self._course.has_tally or seat.home.facts.has_left:
+        if rounds <= self._tallied or not self._course.has_tally:
             return
-        # A warning is worth no wait for a server that is away, so the next record has to do then.
-        record = await seat.result_of(seat.means.fetch(rounds - 1), unless=self._is_server_away)
-        if record is None and seat.missed.has_server_finished:
-            record = await seat.result_of(seat.missed.fetch_record(rounds - 1), unless=self._is_server_unlinked)
+        record = await self._fetch(rounds)
         if record is not None and record.tally is not None:
             self._look(rounds, record.tally, "late")
+
+    async def last_counted(self, rounds: int) -> int:
+        """The last of so many rounds whose mean has this site, or 0. Without a tally, only the very last is known."""
+        if self._tally is not None and self._tallied == rounds:
+            rounds -= self._tally.streak
+        record = await self._fetch(rounds) if rounds > 0 else None
+        # The tally counts by seats, and this site may have taken over that of another.
+        return rounds if record is not None and self._seat.node.id in record.ids else 0
+
+    async def _fetch(self, round: int) -> MeanRecord | None:
+        seat = self._seat
+        # After a run that this site has seen to its end, the server may be gone.
+        if seat.home.facts.has_left:
+            return None
+        # It waits for no server that is away. The site has just got a model, so that is rare.
+        record = await seat.result_of(seat.means.fetch(round - 1), unless=self._is_server_away)
+        if record is None and seat.missed.has_server_finished:
+            record = await seat.result_of(seat.missed.fetch_record(round - 1), unless=self._is_server_unlinked)
+        return record
 
     def _is_server_unlinked(self) -> bool:
         return self._course.has_server and not (self._seat.is_server or self._seat.meeting.hub.connected)

@@ -6,6 +6,8 @@ The script can get to that point only by training, so it trains, but that update
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from p2pfl.compute.array_functions import Correction
@@ -31,12 +33,16 @@ class UnendedRound:
     round from the course, and its optimizer would lack one training.
     """
 
-    def __init__(self, home: RunHome, layout: TreeLayout) -> None:
+    def __init__(self, home: RunHome, layout: TreeLayout, has_state: Callable[[], bool]) -> None:
+        """`has_state`: see `LoopSettings`."""
+        self._has_state = has_state
         self._home = home
         self._layout = layout
 
     async def keep(self, round: int, start: TreeBytes, asks: OptimizerAsks) -> None:
         """Store all with which a round has begun. Call it before the update leaves. Raises JournalError."""
+        if not self._has_state():
+            return
         if asks.correction is not None or asks.momentum:
             await self._home.disk.write(_ASKS, *await dumped(*_as_state(round, asks)))
         pieces = (each.data for each in self._layout.pieces(start))

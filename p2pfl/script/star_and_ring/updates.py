@@ -74,9 +74,8 @@ class UpdateSender:
         vector: CourseVector,
         hooks: OptimizerHooks,
         checks: TrainingChecks,
-        unended: UnendedRound | None,
+        unended: UnendedRound,
     ) -> None:
-        """`unended`: None if the script has no local state, which alone needs that file."""
         self._program = program
         self._seat = program.seat
         self._course = program.seat.course
@@ -120,8 +119,6 @@ class UpdateSender:
             sent.is_taken = True
 
     async def _keep_unended(self, round: TrainedRound, asked: AskedTraining) -> None:
-        if self._unended is None:
-            return
         try:
             await self._unended.keep(round.number, round.start, asked.asks)
         except JournalError as error:  # The round goes on. After a crash, the local state says that it lacks it.

@@ -150,8 +150,19 @@ def test_a_saved_copy_does_not_go_into_the_tensors_that_its_first_value_aliases(
     model = nn.Linear(1, 1)
     before = model.weight.item()
     best = {"weights": model.state_dict()}
-    load(saved({"weights": {"weight": torch.full((1, 1), 7.0)}}), best)
+    former = {"weights": nn.Linear(1, 1).state_dict()}
+    objects = LocalObjects([former])
+    former["weights"] = {"weight": torch.full((1, 1), 7.0)}
+    load(b"".join(objects.file({})), best)
     assert (best["weights"]["weight"].item(), model.weight.item()) == (7, before)
+
+
+def test_an_array_that_the_script_changes_in_place_is_restored_in_place():
+    rate, pair, constant = torch.zeros(()), (np.zeros(2), 1), np.broadcast_to(3.0, 2)
+    own = {"rate": rate, "more": [pair, constant]}
+    load(saved({"rate": torch.tensor(0.5), "more": [(np.ones(2), 2), constant]}), own)
+    assert own["rate"] is rate and own["more"][0][0] is pair[0] and own["more"][1] is constant
+    assert (rate.item(), pair[0].tolist(), own["more"][0][1]) == (0.5, [1, 1], 2)
 
 
 def test_a_sparse_momentum_stays_sparse():

@@ -320,13 +320,13 @@ class LateSchedule(Plain):
         super().train(round)
 
 
-@pytest.mark.parametrize(("kind", "trainings"), [(Unsavable, 1), (Twins, 1), (LateSchedule, 2)])
+@pytest.mark.parametrize(("kind", "trainings"), [(Unsavable, 0), (Twins, 1), (LateSchedule, 2)])
 async def test_what_a_restart_would_lose_stops_the_site_until_it_is_mended(tmp_path, kind, trainings):
     script = kind()
     error = await outcome(tmp_path, script)
     assert isinstance(error, PolicyError) and error.rules == ("unsaved_state",) and len(script.rates) == trainings
     mended = Plain()
-    assert isinstance(await outcome(tmp_path, mended), dict) and len(mended.rates) == 7 - trainings
+    assert isinstance(await outcome(tmp_path, mended), dict) and len(mended.rates) == 7 - max(trainings, 1)
     assert isinstance(await outcome(None, kind()), dict)
 
 

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from p2pfl import ConfigError, InvalidTree
-from p2pfl.errors import JournalError
+from p2pfl.errors import JournalError, PolicyError
 from p2pfl.journal import disk
 from p2pfl.script.local import state
 from p2pfl.script.local.files import LocalFiles, SiteRanks
@@ -105,8 +105,19 @@ def counting(count, then=None):
     return program
 
 
-def alone(folder):
-    return Hosts(1, folder, masked=False)
+def alone(folder, **options):
+    return Hosts(1, folder, masked=False, **options)
+
+
+async def once_accepted(folder, program):
+    """The result of a site that stops at each start, until it accepts the loss of its state."""
+    for _ in range(2):
+        (error,) = await alone(folder).run(program)
+        assert isinstance(error, PolicyError) and error.rules == ("unsaved_state",), error
+    hosts = alone(folder, accept="unsaved_state")
+    (result,) = await hosts.run(program)
+    assert not hosts.told(LocalStateBehind)
+    return result
 
 
 def saves(folder):
@@ -155,22 +166,20 @@ async def test_a_round_that_only_leads_to_a_pooled_call_leaves_no_trace(tmp_path
         return trained
 
     has_averaged = asyncio.Event()
-    hosts = Hosts(3, tmp_path)
+    hosts = Hosts(3, tmp_path, accept="unsaved_state")
     for number in range(3):
         hosts.start(number, program)
     await has_averaged.wait()
     await hosts.kill(2)
     hosts.start(2, program, folder=tmp_path / "killed")
     assert await hosts.outcomes() == [[0, 1, 2], [0, 1, 2], [0, 2]]
-    assert [each.rounds for each in hosts.told(LocalStateBehind)] == [1]
 
 
-async def test_without_the_start_of_its_round_a_kill_after_a_mean_costs_that_round_and_says_so(tmp_path):
+async def test_without_the_start_of_its_round_a_kill_after_a_mean_stops_the_site(tmp_path):
     hosts = await killed_after_a_mean(tmp_path)
     (hosts.folder / "0" / "local-state-1-start").unlink()
-    assert await hosts.run(counting(5)) == [[0, 1, 3, 4]]
-    (behind,) = hosts.told(LocalStateBehind)
-    assert behind.rounds == 1 and "1 round older" in str(behind) and "scheduler" in str(behind)
+    assert await once_accepted(hosts.folder, counting(5)) == [0, 1, 3, 4]
+    assert await hosts.run(counting(6)) == [[0, 1, 3, 4, 5]]
 
 
 @pytest.mark.smoke
@@ -204,16 +213,15 @@ async def test_a_damaged_or_missing_file_gives_its_name_and_a_cure(tmp_path):
     await hosts.run(counting(3))
     older, newer = saves(tmp_path)
     newer.write_bytes(newer.read_bytes()[:-1])
-    assert await hosts.run(counting(3)) == [[0, 1]]
-    assert newer.name in str(*hosts.told(LocalStateDamaged)) and hosts.told(LocalStateBehind)[-1].rounds == 1
+    (error,) = await hosts.run(counting(4))
+    assert newer.name in str(*hosts.told(LocalStateDamaged)) and error.rules == ("unsaved_state",)
     older.write_bytes(b"")
     (error,) = await hosts.run(counting(4))
     assert isinstance(error, JournalError) and newer.name in str(error) and saves(tmp_path) == [older, newer]
     pattern = str(error).partition("delete ")[2].split()[0]
     for path in tmp_path.glob(pattern.removeprefix(f"{tmp_path}/")):
         path.unlink()
-    assert await hosts.run(counting(4)) == [[3]]
-    assert hosts.told(LocalStateBehind)[-1].rounds == 3 and pattern in str(hosts.told(LocalStateBehind)[-1])
+    assert await once_accepted(tmp_path, counting(4)) == [3]
 
 
 @pytest.mark.smoke
@@ -232,37 +240,7 @@ async def test_a_full_disk_loses_no_save_and_is_named_once(tmp_path, monkeypatch
     assert await hosts.run(counting(5, fill)) == [[0, 1, 2, 3, 4]]
     assert "No space left" in str(*hosts.told(LocalStateUnsaved))
     monkeypatch.undo()
-    assert await hosts.run(counting(6)) == [[0, 1, 5]]
-    assert [each.rounds for each in hosts.told(LocalStateBehind)] == [3]
-
-
-@pytest.mark.smoke
-@pytest.mark.parametrize("stop", [None, "finish"])
-async def test_a_slow_disk_gets_fewer_saves_and_the_last_one(tmp_path, monkeypatch, stop):
-    """A round takes 10 seconds, and a save 3."""
-    now = [0.0]
-    saved = []
-
-    def write(files, content):
-        now[0] += 3
-        saved.append(len(own))
-        return real(files, content)
-
-    async def program(group, number):
-        async for each in group.rounds({"w": np.zeros(1)}, 99 if stop else 8, local=[own]):
-            now[0] += 10
-            own.append(each.number)
-            await each.average()
-            if stop and each.number == 7:
-                await group.finish()
-
-    own = []
-    real = LocalFiles.write
-    monkeypatch.setattr(LocalFiles, "write", write)
-    monkeypatch.setattr(state, "monotonic", lambda: now[0])
-    hosts = alone(tmp_path)
-    assert await hosts.run(program) == [None]
-    assert saved == [1, 4, 7, 8] and sum("takes 3 s" in str(each) for each in hosts.troubles) == 1
+    assert await once_accepted(tmp_path, counting(6)) == [0, 1, 5]
 
 
 @pytest.mark.smoke
@@ -340,7 +318,7 @@ def test_each_note_gives_the_whole_lag_also_after_a_restart(tmp_path):
         local.restore(state.LoopPlace(str(tmp_path), 1, "run"), (), numbers[0], goes_on=True)
         for number in numbers:
             local.begin_round(number)
-            local.end_round(is_last=False)
+            local.end_round()
     assert [each.rounds for each in told] == [2, 3, 5, 6] and "6 rounds older" in str(told[-1])
 
 
@@ -368,7 +346,7 @@ def test_state_follows_a_model_that_leaves_the_first_of_two_gpus(saved, model, w
         monkeypatch.setattr("p2pfl.script.local.objects.default_generators", lambda: {device: generator})
         local = state.LocalState(LocalObjects([own]), SiteRanks(), lambda _: None)
         local.restore(state.LoopPlace(str(tmp_path), 1, "run"), [on(device)], 0, goes_on=True)
-        local.end_round(is_last=True)
+        local.end_round()
         return generator.random()
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)

@@ -420,7 +420,7 @@ def test_a_baseline_that_fails_does_not_end_the_run_and_the_scripts_files_are_th
 
 def shares_a_model(shared):
     with p2pfl.Group() as group:
-        for round in group.rounds(shared, 1):
+        for round in group.rounds(shared, 1, local=[]):
             round.average()
 
 

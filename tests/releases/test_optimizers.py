@@ -1,0 +1,20 @@
+"""A stored local state gives a script its optimizer, its schedule and its scale back."""
+
+import runpy
+
+import pytest
+
+from tests.releases.kit import ELEVENTH, RELEASES, releases, unpacked
+
+pytestmark = pytest.mark.slow
+
+
+@releases(ELEVENTH, RELEASES[-1], since=ELEVENTH)
+async def test_a_stored_training_goes_on_as_a_plain_loop_does(release, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked("optimizers", tmp_path, release))
+    program = runpy.run_path("optimizer_program.py")
+    trained = await program["play"](6)
+    plain = program["Training"]()
+    for _ in range(6):
+        plain.step()
+    assert trained == pytest.approx(plain.result(), abs=1e-5)

@@ -35,7 +35,7 @@ class OptimizerState:
         self.schedulers: list[Callable[[], Any]] = [weakref.ref(each) for each in schedulers]
         self.given = [_texts(each) for each in (*optimizer.param_groups, *map(vars, schedulers))]
         """The settings of each parameter group and each scheduler, as the script has built them."""
-        self._rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        self.built_rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
         self._loaded: list[tuple[Any, dict[str, Any], list[Any]]] = []  # each scheduler, its state, and the rates
         # ZeroRedundancyOptimizer would need all ranks. Its state is in an inner optimizer, which is found too.
         self._class = Optimizer if hasattr(optimizer, "consolidate_state_dict") else type(optimizer)
@@ -91,7 +91,7 @@ class OptimizerState:
         schedule = [[self._without_constants(each.state_dict()), _steps_of(each)] for each in schedulers]
         state = self._class.state_dict(optimizer)
         outside = {at: each.detach() for at, each in self.outside().items()}
-        return {"optimizer": state, "schedule": schedule, "given": self.given, "rates": self._rates, "outside": outside}
+        return {"optimizer": state, "schedule": schedule, "given": self.given, "rates": self.built_rates, "outside": outside}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         with same_memory([self.param_groups, self.optimizer().state]):

@@ -63,8 +63,10 @@ class LocalObjects:
 
     @property
     def is_lasting(self) -> bool:
-        """Whether any of them is known to outlive a round."""
-        return bool(self.named or self._kept() or any(not each.is_on_trial for each in self.waiting.values()))
+        """Whether any of them is known to carry something from round to round. Plain SGD at one rate does not."""
+        if self.named or any(not each.is_on_trial for each in self.waiting.values()):
+            return True
+        return not all(map(_is_blank, self._kept().values()))
 
     def find(self, model: LoopTensors) -> None:
         """Add the torch optimizers of the loop; see `FoundOptimizers`."""
@@ -221,6 +223,13 @@ def _load(unpacker: Unpacker, packed: Any, name: str, cure: str, target: Any) ->
             f"{name} does not fit its saved state ({' '.join(str(error).split()):.300}); build it before the loop as "
             f"it was when it was saved, with all its layers or parameter groups, or {cure}"
         ) from error
+
+
+def _is_blank(found: Any) -> bool:
+    """A scaler never is."""
+    if not hasattr(found, "outside"):
+        return False
+    return not (found.has_moments or found.schedulers or found.outside() or found.rates() != found.built_rates)
 
 
 def _kinds(objects: Iterable[Any]) -> list[str]:

@@ -141,6 +141,18 @@ async def test_a_bad_batch_is_undone_in_the_tensors_that_exist():
     assert succeeded(await Hosts(3, may_be_left_out=True).run(program)) == [True] * 3
 
 
+@pytest.mark.parametrize("momentum", [0, 0.9])
+async def test_only_an_optimizer_with_a_state_needs_its_files(momentum, tmp_path):
+    for count in (3, 6):
+        for path in tmp_path.glob("0/local-state-*"):
+            path.unlink()
+        script = Plain(count=count)
+        script.optimizer = torch.optim.SGD(script.model.parameters(), 0.1, momentum=momentum)
+        gc.collect()
+        result = await outcome(tmp_path, script)
+    assert is_stop(result) == bool(momentum)
+
+
 @both
 @pytest.mark.parametrize("backed_up", [0, 2])
 async def test_a_folder_that_lacks_the_state_of_counted_rounds_stops_its_site(topology, backed_up, tmp_path):

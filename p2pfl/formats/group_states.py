@@ -81,7 +81,8 @@ def upgraded_local_facts(about: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _without_outside(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """A found optimizer or scaler. A scaler ignores the further item of its state."""
+    """A found optimizer or scaler. A scaler ignores the further items of its state."""
     _, (kind, items, versions) = entry["state"]
-    state = ["object", [kind, [*items, ["outside", ["dict", [], None]]], versions]]
+    empty = [[name, ["dict", [], None]] for name in ("outside", "buffers")]
+    state = ["object", [kind, [*items, *empty], versions]]
     return {**entry, "state": state, "form": "", "is_older": False, "is_on_trial": False}

@@ -17,6 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
+from p2pfl.modules.outside_buffers import OutsideBuffers
 from p2pfl.modules.same_memory import same_memory
 from p2pfl.modules.shards import local_part
 
@@ -30,6 +31,7 @@ class OptimizerState:
         """`name_of`: see `LoopTensors`. The optimizer's other tensors are saved with it."""
         self.is_restored = False
         self._name_of = name_of
+        self._buffers = OutsideBuffers({}, name_of)
         self._is_changed = False  # whether the script has other settings than before the restart
         self.optimizer: Callable[[], Any] = weakref.ref(optimizer)
         self.schedulers: list[Callable[[], Any]] = [weakref.ref(each) for each in schedulers]
@@ -83,6 +85,12 @@ class OptimizerState:
         )
         return {at: tensors[at] for at in trained if not (self._name_of(tensors[at]) or is_lazy(tensors[at]))}
 
+    def _outside_buffers(self) -> dict[str, Tensor]:
+        outside = self.outside()
+        if outside.keys() != self._buffers.positions:  # a search in each round would be slow
+            self._buffers = OutsideBuffers(outside, self._name_of)
+        return self._buffers.tensors()
+
     def _tensors(self) -> list[Tensor]:
         return [each for group in self.param_groups for each in group["params"]]
 
@@ -91,7 +99,8 @@ class OptimizerState:
         schedule = [[self._without_constants(each.state_dict()), _steps_of(each)] for each in schedulers]
         state = self._class.state_dict(optimizer)
         outside = {at: each.detach() for at, each in self.outside().items()}
-        return {"optimizer": state, "schedule": schedule, "given": self.given, "rates": self.built_rates, "outside": outside}
+        tensors = {"outside": outside, "buffers": self._outside_buffers()}
+        return {"optimizer": state, "schedule": schedule, "given": self.given, "rates": self.built_rates, **tensors}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         with same_memory([self.param_groups, self.optimizer().state]):
@@ -99,6 +108,9 @@ class OptimizerState:
         tensors = self._tensors()
         for at, values in saved["outside"].items():
             tensors[at].detach().copy_(values)
+        for key, buffer in self._outside_buffers().items():
+            if key in saved["buffers"] and saved["buffers"][key].shape == buffer.shape:  # a cache may have grown
+                buffer.copy_(saved["buffers"][key])
 
     def load_at_step(self, saved: dict[str, Any], model: Sequence[Tensor], *, is_new: bool) -> bool:
         """Load it in the middle of a round. Returns whether its tensors outside of the model are as they should be.

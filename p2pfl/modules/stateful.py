@@ -13,7 +13,16 @@ import numpy as np
 
 from p2pfl.errors import require
 
-__all__ = ["StateAccess", "access_to", "default_generators", "is_nnx", "is_scheduler", "unseen_library"]
+__all__ = [
+    "StateAccess",
+    "access_to",
+    "default_generators",
+    "has_field",
+    "is_nnx",
+    "is_scheduler",
+    "keras_seeds",
+    "unseen_library",
+]
 
 _METHODS = (
     ("state_dict", "load_state_dict"),
@@ -69,6 +78,13 @@ def unseen_library(module: Any) -> str:
     return next((name for name in ("optax", "Keras") if name.lower() in sys.modules), "")
 
 
+def keras_seeds(module: Any) -> dict[str, object]:
+    """Keras gives each dropout layer a generator of its own, which is not sent. `module`: None for a pytree."""
+    layers = [] if module is None else [each for each in module.modules() if _is_of_keras(each, "Layer")]
+    seeds = {id(each): each for layer in layers for each in layer.variables if each.name == "seed_generator_state"}
+    return {f"keras:{number}": each for number, each in enumerate(seeds.values())}
+
+
 def is_scheduler(value: object) -> bool:
     """Those of torch, timm and accelerate have no common base, but all say so in its name."""
     is_named = any("Scheduler" in kind.__name__ for kind in type(value).__mro__)
@@ -80,6 +96,11 @@ def is_nnx(value: object) -> bool:
     nnx = sys.modules.get("flax.nnx")
     kind: Any = getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())  # the latter in older versions
     return isinstance(value, kind)
+
+
+def has_field(value: object, name: str) -> bool:
+    """As `hasattr`, for the fields by which torch's helpers are known. NNX's `Rngs` would answer to any name."""
+    return not is_nnx(value) and hasattr(value, name)
 
 
 def default_generators() -> dict[str, object]:

@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.state import Pieces, dump
 from p2pfl.modules.same_memory import arrays_in, same_memory
-from p2pfl.modules.stateful import access_to, default_generators
+from p2pfl.modules.stateful import access_to, default_generators, has_field
 from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.sums.trees.walk import check_depth
 from p2pfl.text import joined
@@ -50,6 +50,8 @@ class LocalObjects:
             check_depth(each, f"local[{number}]", ConfigError)
         self.found: FoundOptimizers | None = None
         self.named = objects
+        self.model_seeds: dict[str, object] = {}
+        """The generators within the model, by name."""
         self._objects = objects  # without those that are found
         self.waiting: dict[str, WaitingState] = {}  # by form if it trains tensors outside of the model, or else by key
         self._firsts = weakref.WeakValueDictionary(arrays_in(list(objects)))
@@ -75,6 +77,10 @@ class LocalObjects:
         self.found = FoundOptimizers(model, list(_members(self.named, set())))
         self._objects = [each for each in self.named if not self.found.covers(each)]
 
+    def generators(self) -> dict[str, object]:
+        """Those that are saved without being named."""
+        return default_generators() | self.model_seeds
+
     def steppers(self) -> list[Any]:
         """The objects one by one, also within dicts and lists, and with each found optimizer and scheduler."""
         parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
@@ -94,11 +100,11 @@ class LocalObjects:
         """The modules among them, and the objects that keep a copy of parameters as those of diffusers do."""
         kind = getattr(sys.modules.get("torch.nn"), "Module", ())
         members = _members(self._objects, set())
-        return [each for each in members if isinstance(each, kind) or hasattr(each, "shadow_params")]
+        return [each for each in members if isinstance(each, kind) or has_field(each, "shadow_params")]
 
     def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """The parameter groups of the optimizers among them, each with the name of its class."""
-        optimizers = (each for each in _members(self.named, set()) if hasattr(each, "param_groups"))
+        optimizers = (each for each in _members(self.named, set()) if has_field(each, "param_groups"))
         return ((type(each).__name__, group) for each in optimizers for group in each.param_groups)
 
     def note_devices(self, tensors: Iterable[Any]) -> None:
@@ -120,7 +126,7 @@ class LocalObjects:
         """The content of a file with their present state. Raises ConfigError."""
         packer = Packer() if self.found is None else Packer(self.found.covers)
         objects = [packer.pack(each, f"local[{number}]") for number, each in enumerate(self._objects)]
-        generators = {name: packer.pack(each, name) for name, each in default_generators().items()}
+        generators = {name: packer.pack(each, name) for name, each in self.generators().items()}
         facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
         return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer), "held": self._held()})
 
@@ -174,7 +180,7 @@ class LocalObjects:
         self._load_found(about["found"], unpacker, cure)
         saved = about["generators"]
         moved = {new: saved[old] for old, new in moves.items() if old in saved}
-        for name, generator in default_generators().items():
+        for name, generator in self.generators().items():
             if packed := moved.get(name, saved.get(name)):
                 unpacker.load(packed, generator)
 

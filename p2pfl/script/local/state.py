@@ -130,7 +130,7 @@ class LocalState:
         if self._ranks.rank == 0:  # only the speaker's findings reach the gate
             self._steps = FirstSteps(Path(place.home), place.stage, place.origin)
         if saved is None:
-            self._draws = DrawWatch(has_drawn=False)
+            self._draws = DrawWatch(self._objects.generators, has_drawn=False)
             self._objects.file({})  # what cannot be saved is refused before any training
             self._find_missing(place, 0, rounds + is_in_vain, goes_on=goes_on)
             if rounds and self._objects and not (place.skips_rounds or self._missing):
@@ -146,7 +146,7 @@ class LocalState:
             rounds += 1
             self._rounds = rounds
         self._pace = rounds / max(self._seen, 1)
-        self._draws = DrawWatch(has_drawn=saved.about["has_drawn"])
+        self._draws = DrawWatch(self._objects.generators, has_drawn=saved.about["has_drawn"])
         self._find_missing(place, saved.about["rounds"], rounds, goes_on=goes_on)
         if self._missing is None:
             self._tell_of_lag(saved, goes_on=goes_on)

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.modules.same_memory import arrays_in, same_memory
-from p2pfl.modules.stateful import access_to, is_scheduler
+from p2pfl.modules.stateful import access_to, has_field, is_scheduler
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.sums.vectors import Vector
@@ -36,7 +36,7 @@ class ScheduleMark:
 
     def __init__(self, objects: Sequence[Any]) -> None:
         self.schedulers = [(weakref.ref(each), each.state_dict()) for each in objects if is_scheduler(each)]
-        self._optimizers = [(weakref.ref(each), _rates_of(each)) for each in objects if hasattr(each, "param_groups")]
+        self._optimizers = [(weakref.ref(each), _rates_of(each)) for each in objects if has_field(each, "param_groups")]
 
     def rewind(self) -> None:
         for reference, state in self.schedulers:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from p2pfl.modules.stateful import unseen_library
+from p2pfl.modules.stateful import keras_seeds, unseen_library
 from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import memory_of, shared_model
@@ -47,6 +47,7 @@ class ScriptState:
         """`emit`: is called on the event loop. Raises UserError."""
         objects = LocalObjects(settings.local)
         self.model = shared_model(model, objects.personal())
+        objects.model_seeds = keras_seeds(self.model.module)
         self.local = objects
         self.needs_restoring = True
         self._notices: deque[Event] = deque()  # from other threads, too

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.errors import ConfigError
-from p2pfl.modules.stateful import access_to
+from p2pfl.modules.stateful import access_to, has_field
 from p2pfl.sums.trees.walk import is_jax_key, jax_node
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import is_sharded, is_torch
@@ -147,7 +147,8 @@ class Unpacker:
     def _object(self, state: Any, like: Any) -> Any:
         if (access := access_to(like)) is None:
             raise ValueError(f"it had an object with a state where it now has a {type(like).__name__}")
-        for group in getattr(like, "param_groups", ()):  # a new optimizer has no state whose meshes would do
+        groups = like.param_groups if has_field(like, "param_groups") else ()
+        for group in groups:  # a new optimizer has no state whose meshes would do
             self._shards += filter(is_sharded, group["params"])
         access.write(self._unpack(state, access.read(), in_place=False))
         return like

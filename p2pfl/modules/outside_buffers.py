@@ -5,13 +5,14 @@ Its optimizer knows only its parameters. Without its running statistics, a resta
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+
+from p2pfl.system.collector import instances_of
 
 __all__ = ["OutsideBuffers"]
 
@@ -48,5 +49,4 @@ class OutsideBuffers:
 
 def _modules() -> list[nn.Module]:
     """Nothing leads from a parameter to its module. One that another thread is just building has no parts yet."""
-    modules = (each for each in gc.get_objects() if issubclass(type(each), nn.Module))
-    return [each for each in modules if "_modules" in vars(each)]
+    return [each for each in instances_of(nn.Module) if "_modules" in vars(each)]

@@ -245,6 +245,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             return
         if self._backend is None or program.report.place.stage is not ScriptStage.AFTER:
             raise ConfigError("the topology has had no effect, since only group.rounds uses it; leave out its options")
+        self._backend.forget_unended()
         seat = self._seat
         # The node stays until its exit is judged, since the run may end by that exit, and then has a final model.
         await self._await_verdict(program)

@@ -117,7 +117,8 @@ class CourseLoop:
         self._is_first_mean_lost = False  # It was lost before a restart, and the others wait in a call after it.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
-        self._last_counted = 0  # See `LoopPlace`. It is found when the script enters the loop.
+        self._last_counted = 0  # See `LoopPlace`. It is found when the script enters the loop, like the next.
+        self._is_replay = False
         self._has_finished = False  # This script has called `group.finish`.
         self._is_abandoned = False  # The loop has raised, since a site without consent will not come back.
 
@@ -126,7 +127,7 @@ class CourseLoop:
         home = self._home
         stage = int(ScriptStage.LOOP)
         skips_rounds = not self._course.is_in_step
-        return LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, last_counted=self._last_counted)
+        return LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, self._is_replay, self._last_counted)
 
     @property
     def patience(self) -> float:
@@ -238,7 +239,7 @@ class CourseLoop:
             return repeated
         # The last round ends before the wait. The others' calls in it would wait for this script otherwise.
         if last is not None:
-            self._forget_unended()
+            self.forget_unended()
             self._report.end_half()
         with self._awaiting_model():
             await self._await_news()
@@ -261,8 +262,11 @@ class CourseLoop:
             raise abandoned_as_quiet(self.common.rounds, self._settings.count)
         raise abandoned(self.common.rounds, self._settings.count, shortage)
 
-    def _forget_unended(self) -> None:
-        """The local state has just been told that the round has ended, unless the script has left before its mean."""
+    def forget_unended(self) -> None:
+        """Call it when the script has ended its round, or has left the group without an error.
+
+        `close` cannot tell an error from `break`. After an error, a restart must run the whole round again.
+        """
         if self._seats_in_mean is not None:
             self._unended.forget()
 
@@ -299,6 +303,7 @@ class CourseLoop:
         unended = self._unended.start_before(self.common.rounds)
         if unended is not None:
             self.common = unended
+            self._is_replay = True
             self._asks = self._unended.asks_of(unended.rounds) or self._asks
             return unended.rounds
         # No call waits for this site in a new run, or after the run. In a sampled round, it has lost its turn.
@@ -566,7 +571,6 @@ class CourseLoop:
         self._program.cancelled_mean.rest = None
         if not was_entered:  # The loop has failed to open, so there is no round to end and no exit to report.
             return
-        self._forget_unended()
         self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
         leaving = None
         if self.common is not self._final.model:

@@ -34,15 +34,13 @@ ROWS = [
 
 
 def cells():
-    """CI runs each row in one cell, and takes those in turn. The other cells are costly."""
+    """CI runs every third row in one cell, and takes the cells in turn. The other cells are costly."""
     found = []
     for number, row in enumerate(ROWS):
         places = PLACES[:1] if row.stops_at_first_start else PLACES
         pairs = [(topology, place) for topology in TOPOLOGIES for place in places]
-        # A simulated kill unwinds the script. A star takes that for a `break`, and ends the round as it stands.
-        pairs = [pair for pair in pairs if pair != ("star", "after_mean")]
         for pair in pairs:
-            marks = () if pair == pairs[number % len(pairs)] else pytest.mark.costly
+            marks = () if number % 3 == 0 and pair == pairs[number % len(pairs)] else pytest.mark.costly
             found.append(pytest.param(row, *pair, id="-".join([row.__name__, *pair]), marks=marks))
     return pytest.mark.parametrize(("row", "topology", "place"), found)
 

@@ -36,6 +36,7 @@ from p2pfl.script.loop.stay import GroupStay, ProcessEntry
 from p2pfl.script.places.placing import placed
 from p2pfl.script.places.simulated import GroupThread, simulated_host
 from p2pfl.system.forks import abandon
+from p2pfl.system.main_guard import require_main_guard
 
 __all__ = ["BlockingGroup", "Group"]
 
@@ -45,7 +46,7 @@ _AMONG_PEERS = "peers"
 class Group:
     """One member of a group of peers that train a model together, and add numbers under masks.
 
-    Every host runs the same program:
+    Every host runs the same program, in its `main`:
 
         with Group(run="first") as group:
             data = load(group.index, group.size)
@@ -480,6 +481,7 @@ def _checked_roles(roles: Sequence[object]) -> tuple[object, ...]:
 
 async def _entry_for(options: GroupOptions) -> GroupStay:
     """Choose the stay for the place in which the script runs: a simulation, a course or peers, and one rank or more."""
+    require_main_guard()
     # A simulation comes first, since it replaces the addresses, keys and folder, and must touch none of the real ones.
     host = simulated_host()
     if host is not None:

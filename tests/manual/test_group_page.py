@@ -79,6 +79,7 @@ def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.M
 @pytest.mark.parametrize("path", ["README.md", "docs/README.md"])
 def test_the_loop_of_a_first_page(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     names = {"p2pfl": p2pfl, "model": tied_model(), "train": lambda model, data: adding(1.0)(model), "load": range}
+    names["__name__"] = "__main__"
     on_this_host(monkeypatch, lambda _: exec(blocks(path, "python")[0], names), count=1)
     assert names["model"][0].weight[0, 0] == 100
 

@@ -44,14 +44,14 @@ def test_the_page_gives_a_table_and_a_plot_with_bands(capsys: pytest.CaptureFixt
     pytest.importorskip("matplotlib")
     course = Path("course.toml")  # MOON equals FedAvg until a client trains a second time
     course.write_text(course.read_text().replace("fraction = 0.1", "fraction = 0.6"))
-    runs = runpy.run_path("table.py")["runs"]
+    runs = runpy.run_path("table.py", run_name="__main__")["runs"]
     printed = re.findall(r"^(\w+): accuracy 0\.\d+ ± 0\.\d+$", capsys.readouterr().out, re.MULTILINE)
     assert printed == ["fedavg", "moon", "feddyn"]
     models = {each.params.numpy().tobytes() for seeds in runs.outcomes.values() for each in seeds.values()}
     assert len(models) == 9
     assert Path("table.png").is_file()
     assert len(runs.plot().collections) == 3
-    assert len([line for line in (COURSE + TABLE).splitlines() if line]) <= 15
+    assert len([line for line in (COURSE + TABLE).splitlines() if line]) <= 16
 
 
 def test_a_thousand_clients_train_at_a_strong_skew(capsys: pytest.CaptureFixture[str]) -> None:

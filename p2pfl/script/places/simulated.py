@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Protocol
 
 from p2pfl.errors import UserError
+from p2pfl.system.main_guard import require_main_guard
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -57,4 +58,5 @@ def simulated_host() -> SimulatedHost | None:
 def refuse_in_simulation(what: str) -> None:
     """Raise UserError if a script is being simulated."""
     if SIMULATING in os.environ:
+        require_main_guard()  # `launch` would not help a script that lacks it
         raise UserError(f"{what} cannot be simulated; run the script with `p2pfl launch`")

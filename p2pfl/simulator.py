@@ -108,8 +108,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 
     A script is a .py file or a function, blocking or async, that enters a `Group`. It gives a `ScriptOutcome`, and
     raises the first error of a member. It takes `settings` and these keywords: `nodes`, `seed`, `train_seconds`,
-    `baselines` and `parallel`, as on the command line; `arguments` for the script; and `folder`, a new one in which to
-    keep the run. Each member of a file is a process. A function and a course run in the caller's process.
+    `baselines`, `check_restart` and `parallel`, as on the command line; `arguments` for the script; and `folder`, a new
+    one in which to keep the run. Each member of a file is a process. A function and a course run in the caller's
+    process.
     """
     if is_script(course):
         from p2pfl.script.simulation.outcome import simulate_script  # noqa: PLC0415 - loads the group's code

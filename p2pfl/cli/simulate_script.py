@@ -33,10 +33,11 @@ from p2pfl.text import json_line
 __all__ = ["simulate_script_command"]
 
 _PROGRESS_SECONDS = 5.0  # of real time between two lines
+_CHECK_EXITS = {"agrees": Exit.DONE, "differs": Exit.FAILED, "stops": Exit.FAILED, "unknown": Exit.MISTAKE}
 _HELP = HelpPage(
-    "nodes course unmasked seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
-    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds "
-    "may-be-left-out run json",
+    "nodes course unmasked seed train-seconds baselines check-restart parallel world.profile network.latency-ms "
+    "network.uplink-mbps network.downlink-mbps devices.spread availability.online-seconds "
+    "availability.offline-seconds may-be-left-out run json",
     note="The sites are equal peers, unless you choose a topology: --topology.family star adds a server, and with "
     "--topology.family ring --unmasked, each site averages with its two neighbours. --course.name sets the algorithm.",
 )
@@ -84,10 +85,10 @@ def simulate_script_command(arguments: list[str]) -> int:
         raise
     if as_json:
         sys.stdout.write(json_line(msgspec.json.encode({**msgspec.structs.asdict(rehearsal), "folder": str(folder)})))
-        return Exit.DONE
-    lines = summary_lines(rehearsal)
-    sys.stdout.writelines(f"{line}\n" for line in (*lines, f"next: {command_line('view', folder)}"))
-    return Exit.DONE
+    else:
+        lines = summary_lines(rehearsal)
+        sys.stdout.writelines(f"{line}\n" for line in (*lines, f"next: {command_line('view', folder)}"))
+    return Exit.DONE if rehearsal.restart_check is None else _CHECK_EXITS[rehearsal.restart_check.verdict]
 
 
 def _new_folder(runs: Path, name: str, script: str) -> Path:
@@ -148,7 +149,7 @@ class _Progress:
         left = run.planned_means - run.means
         planned = f" of {run.planned_means:,}" if left >= 0 else ""
         text = f"round {run.means:,}{planned}"
-        if run.is_baseline:
+        if not run.is_shown:
             text = f"{run.name}: {text}"
         if left > 0 and run.means > 1:
             seconds = left * (now - self._first_mean_at) / (run.means - 1)

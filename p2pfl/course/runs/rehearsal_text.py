@@ -14,12 +14,20 @@ __all__ = ["duration", "summary_lines"]
 
 _MOST_NUMBERS = 20  # `p2pfl report` has all
 _LEFT_OUT = "It leaves out masking, saving to disk, packet loss and TCP's slow start."
+_CHECK_LABELS = {
+    "agrees": "The restart check has passed",
+    "differs": "The restart check has FAILED",
+    "stops": "The restart check has FAILED",
+    "unknown": "The restart check has no answer",
+}
 
 
 def summary_lines(rehearsal: Rehearsal) -> list[str]:
     """The time of the run, a row for each site, and the last pooled numbers beside those of the baselines."""
-    notes = (f"note: {note}" for note in rehearsal.notes)
-    return [one_line(line) for line in (*_of_sites(rehearsal), *_of_numbers(rehearsal), *notes)]
+    lines = [*_of_sites(rehearsal), *_of_numbers(rehearsal), *(f"note: {note}" for note in rehearsal.notes)]
+    if (check := rehearsal.restart_check) is not None:
+        lines.append(f"{_CHECK_LABELS[check.verdict]}: {check.sentence}")
+    return [one_line(line) for line in lines]
 
 
 def duration(seconds: float) -> str:

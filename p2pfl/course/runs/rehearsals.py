@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl.group.status.pooled import PooledNumber
 
-__all__ = ["REHEARSAL", "Baseline", "Rehearsal", "SimulatedSite"]
+__all__ = ["REHEARSAL", "Baseline", "Rehearsal", "RestartCheck", "SimulatedSite"]
 
 REHEARSAL = "rehearsal.json"
 
@@ -46,6 +46,19 @@ class Baseline(msgspec.Struct, frozen=True):
     """A sentence on the model and the rows that its numbers were measured on."""
     refusal: str = ""
     """A sentence on why the baseline is not shown. Its history is empty then."""
+
+
+class RestartCheck(msgspec.Struct, frozen=True):
+    """Says whether killed and restarted sites train the models of an unbroken run."""
+
+    verdict: Literal["agrees", "differs", "stops", "unknown"]
+    """With "stops", a restarted site has failed. With "unknown", the runs could not be compared."""
+    sentence: str
+    """The finding, and what to do about it."""
+    loop: int | None = None
+    """With "differs": the call of `group.rounds` in which the models part, counted from 1 over the whole script."""
+    round: int | None = None
+    """With "differs": the round of that loop, from 1."""
 
 
 class Rehearsal(msgspec.Struct, frozen=True):
@@ -85,6 +98,8 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """The names of the numbers that were pooled within rounds of gossip, where each site has its own model."""
     failure: str = ""
     """The error that has ended the simulation, if any."""
+    restart_check: RestartCheck | None = None
+    """None unless it was asked for."""
 
     @property
     def sent_bytes(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -54,7 +55,7 @@ class _SimulatedProcess(NodeProcess):
 
 def _place(start: ScriptStart, course: ScriptCourse, seat: int) -> dict[str, Any]:
     hub = node_name(0 if 0 in course.sites else -1)
-    return {"seat": seat, "peers": (hub,) if seat else (), "privacy_ledgers": start.noise_home()[0]}
+    return {"seat": seat, "peers": (hub,) if seat else (), "privacy_ledgers": start.ledgers}
 
 
 async def coordinate(start: ScriptStart) -> None:
@@ -89,7 +90,10 @@ class SimulatedCourseEntry(CourseEntry):
 
     def __init__(self, options: GroupOptions, start: ScriptStart) -> None:
         self._start = start
-        super().__init__(options, _SimulatedPlace(options, start))
+        place = _SimulatedPlace(options, start)
+        if start.plan.group.is_check and not place.course.can_be_patient:  # it would refuse the check's patience
+            options = replace(options, patience=0)
+        super().__init__(options, place)
 
     def _start_coordinators(self) -> None:
         options = self._options

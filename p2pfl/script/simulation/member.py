@@ -6,9 +6,10 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
 
@@ -30,7 +31,7 @@ from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.script.peers.program import Program
 from p2pfl.script.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
 from p2pfl.script.simulation.deadlines import Deadline, NewDeadlines
-from p2pfl.script.simulation.record import CourseRun, GroupRecord, SiteRecord, node_name
+from p2pfl.script.simulation.record import CourseRun, GroupRecord, RoundModels, RoundPlace, SiteRecord, node_name
 from p2pfl.script.simulation.settings import ScriptSettings
 from p2pfl.script.simulation.turns import Killed, ScriptLoop, outside_of_script
 from p2pfl.script.simulation.wiring import new_node, signer_of
@@ -38,7 +39,7 @@ from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
-from p2pfl.sums.vectors import vector_hash
+from p2pfl.sums.vectors import chunks_hash
 from p2pfl.text import joined
 
 __all__ = ["GroupPlan", "NodeWait", "ScriptStart", "SimulatedEntry", "SimulatedRounds", "StartPlan", "watch_optimizers"]
@@ -46,14 +47,20 @@ __all__ = ["GroupPlan", "NodeWait", "ScriptStart", "SimulatedEntry", "SimulatedR
 
 @dataclass(frozen=True, slots=True)
 class GroupPlan:
-    """One simulated group: the run itself, or a baseline with a single member."""
+    """One simulated group: the run itself, a baseline with a single member, or a run of a restart check."""
 
     settings: ScriptSettings
     """Its `nodes` is what the script reads as `group.size`."""
     folder: Path
-    peers: tuple[str, ...]
+    peers: tuple[str, ...] = ()
     is_baseline: bool = False
-    """A baseline has no masks and no policy, and prints nothing."""
+    """A baseline has no masks and no policy."""
+    is_check: bool = False
+    """A run of a restart check has no masks either. Its members tell the record of their models."""
+
+    @property
+    def is_mute(self) -> bool:
+        return self.is_baseline or self.is_check
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +74,7 @@ class StartPlan:
     time: float
     coordinates: CourseRun | None = None
     """The run that a node without a script serves."""
+    kills_due: frozenset[RoundPlace] = frozenset()
 
     @property
     def variables(self) -> dict[str, str]:
@@ -119,6 +127,8 @@ class ScriptStart:
         self.clock = turns.loop.time
         self.entries: list[ProcessEntry[Any]] = []
         """The groups that it is in."""
+        self.loop_numbers = count(1)
+        """A restarted script calls `group.rounds` for its finished loops too, so each loop keeps its number."""
         self._tell = tell
         self._noise_source = Keyed(seeded_bytes(f"{seed}/noise/{plan.index}/{plan.number}", 32))
         self._optimizer_steps = 0  # since the last mean
@@ -169,8 +179,14 @@ class ScriptStart:
         finally:
             self.entries.remove(entry)
 
+    @property
+    def ledgers(self) -> Path:
+        return self.plan.group.folder / node_name(self.plan.index) / "privacy"
+
     def noise_home(self) -> tuple[Path, Source]:
-        return self.plan.group.folder / node_name(self.plan.index) / "privacy", self._noise_source
+        if self.plan.group.is_check:  # the noise would pass for a state that the restart has lost
+            raise UserError("RecordNoise must draw new noise after a restart, so check the script without it")
+        return self.ledgers, self._noise_source
 
     def waits(self) -> list[NodeWait]:
         """The waits of its latest node. A named run is on a guest of that node."""
@@ -199,9 +215,7 @@ class ScriptStart:
         """Tell the record of this member's first two models, so that it finds equal updates."""
         self._shown_models += 1
         if self._shown_models <= 2 and self.plan.number == 1:
-            with suppress(UserError):  # the mean raises it
-                leaves, _ = FlatTree.form_of(tree())
-                self.tell(GroupRecord.note_model, "".join(vector_hash(leaf.raw()) for leaf in leaves))
+            self.tell(GroupRecord.note_model, _hash_of(tree))
 
     async def train(self, weight: float, deadlines: list[Deadline]) -> None:
         """Let the time pass in which the script has trained for a mean with this weight.
@@ -238,6 +252,15 @@ class ScriptStart:
         """See `MemoryNeed`. Only a member with a process of its own can do it."""
 
 
+def _hash_of(tree: Callable[[], object]) -> str:
+    """Empty for a model that cannot be read. Its mean raises that error."""
+    try:
+        leaves, _ = FlatTree.form_of(tree())
+        return chunks_hash(leaf.raw() for leaf in leaves)
+    except UserError:
+        return ""
+
+
 class SimulatedEntry(GroupEntry):
     """A stay in a group on a node of the simulated network, in which training takes virtual time."""
 
@@ -258,7 +281,8 @@ class SimulatedEntry(GroupEntry):
         raise UserError("no host can join a simulated group; to try invitations, run the script with `p2pfl launch`")
 
     def checked_bits(self, bits: int) -> int:
-        return WIDE_BITS if self._start.plan.group.is_baseline else super().checked_bits(bits)
+        group = self._start.plan.group
+        return WIDE_BITS if group.is_baseline or group.is_check else super().checked_bits(bits)
 
     async def open(self) -> None:
         self._stack.enter_context(self._start.holding(self))
@@ -327,6 +351,8 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
         super().__init__(begin, model, settings)
         self._start = start
         self._note_step = note_step
+        self._loop_number = next(start.loop_numbers)
+        self._start_hash = ""  # of the model with which the present round has begun, in a restart check
 
     def _borrowed(self) -> FlatTree[Any]:
         form = super()._borrowed()
@@ -345,6 +371,8 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
             self._start.claim([("the model", self._given)] if is_nnx(self._given) else walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
         if round is not None:
+            if self._start.plan.group.is_check:
+                self._start_hash = _hash_of(self._model.tree)
             await self._start.begin_training()
             self._start.new_deadlines.forget()
         return round
@@ -352,7 +380,18 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
     async def average(self, round: GroupRound[TreeT], weight: float) -> RoundEnd:
         self._start.show_model(self._model.tree)
         await self._start.train(weight, self._start.new_deadlines.of_current_task())
+        if self._start.plan.group.is_check:
+            await self._check_round(RoundPlace(self._loop_number, round.number + 1), weight)
         return await super().average(round, weight)
+
+    async def _check_round(self, place: RoundPlace, weight: float) -> None:
+        """A kill comes before the update leaves, so that the restarted script has to train this round again."""
+        if place in self._start.plan.kills_due:
+            self._start.tell(GroupRecord.note_kill_due, place)
+            await asyncio.Event().wait()  # only the kill ends this wait
+        self._start.tell(
+            GroupRecord.note_round, place, RoundModels(self._start_hash, _hash_of(self._model.tree), weight)
+        )
 
 
 def watch_optimizers() -> AbstractContextManager[object]:

@@ -44,7 +44,7 @@ def shared_files(runs: Sequence[GroupRecord]) -> Iterator[str]:
     found: dict[str, str] = {}
     earlier: dict[str, str] = {}  # the last writer of each file in the runs before
     for run in runs:
-        names = {site: run.name if run.is_baseline else site.name for site in run.sites}
+        names = {site: site.name if run.is_shown else run.name for site in run.sites}
         writers: defaultdict[str, list[str]] = defaultdict(list)
         for site, name in names.items():
             for path in site.written_files:

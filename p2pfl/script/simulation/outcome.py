@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from p2pfl.course.runs.rehearsal_text import summary_lines
-from p2pfl.course.runs.rehearsals import Baseline, Rehearsal, SimulatedSite
+from p2pfl.course.runs.rehearsals import Baseline, Rehearsal, RestartCheck, SimulatedSite
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.journal.owned import make_owned_folder
@@ -55,6 +55,11 @@ class ScriptOutcome:
     def baselines(self) -> dict[str, Baseline]:
         """With `baselines=True`: "alone" and "pooled"."""
         return {each.name: each for each in self._rehearsal.baselines}
+
+    @property
+    def restart_check(self) -> RestartCheck | None:
+        """With `check_restart=True`: its `verdict` is "agrees", "differs", "stops" or "unknown"."""
+        return self._rehearsal.restart_check
 
     def __repr__(self) -> str:
         return "\n".join(summary_lines(self._rehearsal))

@@ -154,7 +154,7 @@ class _MemberProcess:
         self.life: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.pipe, far = Pipe()
         self._files = [TemporaryFile("a+b", 0) for _ in range(2)]  # noqa: SIM115 - a full pipe would block the member
-        streams = () if plan.group.is_baseline else (sys.stdout, sys.stderr)
+        streams = () if plan.group.is_mute else (sys.stdout, sys.stderr)
         self._outputs = [_MemberOutput(*pair, site.index) for pair in zip(self._files, streams, strict=False)]
         with far:
             process = server.fork([far.fileno(), *(file.fileno() for file in self._files)])

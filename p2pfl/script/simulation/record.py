@@ -19,7 +19,7 @@ from p2pfl.host.launched import coordinator_name, site_name
 from p2pfl.sums.absences.notices import SiteAwaited
 from p2pfl.text import log_line, log_note
 
-__all__ = ["CourseRun", "GroupRecord", "SiteRecord", "drop_advice", "node_name"]
+__all__ = ["CourseRun", "GroupRecord", "RoundModels", "RoundPlace", "SiteRecord", "drop_advice", "node_name"]
 
 _ECHO_SECONDS = 60.0  # in which all members notice the same thing
 
@@ -42,6 +42,21 @@ class CourseRun(NamedTuple):
     name: str
     folder: str
     masked: bool
+
+
+class RoundPlace(NamedTuple):
+    """A round of a script. Both numbers count from 1, and the loops over all of the script's runs."""
+
+    loop: int
+    round: int
+
+
+class RoundModels(NamedTuple):
+    """A site's part in a round: the hashes of its model before and after the training, and its weight."""
+
+    start: str
+    trained: str
+    weight: float
 
 
 @dataclass(slots=True, eq=False)
@@ -73,6 +88,8 @@ class SiteRecord:
     written_files: set[str] = field(default_factory=set)
     read_files: dict[str, bool] = field(default_factory=dict)
     """For each, whether this member had written it before."""
+    kills_due: set[RoundPlace] = field(default_factory=set)
+    """In a restart check: the rounds in which it has yet to be killed."""
 
     @property
     def name(self) -> str:
@@ -90,12 +107,15 @@ class GroupRecord:
     """
 
     def __init__(self, name: str, indices: Sequence[int], on_mean: Callable[[GroupRecord], object]) -> None:
-        """`name`: "together", or that of a baseline. `on_mean`: is called after each new mean of models."""
+        """`name`: "together", or that of a baseline or a check. `on_mean`: is called after each new mean of models."""
         self.name = name
-        self.is_baseline = name != "together"
+        self.is_shown = name == "together"
         self.sites = [SiteRecord(index) for index in indices]
         self.coordinators: list[SiteRecord] = []
         self.on_course: Callable[[CourseRun], None] = lambda run: None
+        self.on_kill_due: Callable[[SiteRecord], None] = lambda site: None
+        self.models: dict[RoundPlace, dict[str, RoundModels]] = {}
+        """In a restart check: those of each site, by its name."""
         self.costs: dict[int, tuple[float, int]] = {}
         """See `Rehearsal.costs`."""
         self.longest_training = 0.0
@@ -173,6 +193,14 @@ class GroupRecord:
     def note_model(self, site: SiteRecord, digest: str) -> None:
         site.first_models.append(digest)
 
+    def note_round(self, site: SiteRecord, place: RoundPlace, models: RoundModels) -> None:
+        """The first one counts. A restarted site may run a finished round again, to reach a call behind its mean."""
+        self.models.setdefault(place, {}).setdefault(site.name, models)
+
+    def note_kill_due(self, site: SiteRecord, place: RoundPlace) -> None:
+        site.kills_due.remove(place)
+        self.on_kill_due(site)
+
     def note_training(self, site: SiteRecord, weight: float, optimizer_steps: int) -> None:
         site.optimizer_steps += optimizer_steps
         if site.first_weight is None:
@@ -195,7 +223,7 @@ class GroupRecord:
             site.read_files.setdefault(sys.intern(path), path in site.written_files)
 
     def note_warning(self, site: SiteRecord, level: int, text: str) -> None:
-        if not self.is_baseline and self.is_news(text, asyncio.get_running_loop().time()):
+        if self.is_shown and self.is_news(text, asyncio.get_running_loop().time()):
             label = site.index if site.index >= 0 else site.name
             log = logging.getLogger("p2pfl.events")
             if level == logging.INFO:

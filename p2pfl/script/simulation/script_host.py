@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import shlex
 import sys
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from typing import Any
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, UserError
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.site_rules import given_policy
 from p2pfl.privacy.policy import Policy
 from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.script.places.placing import chosen, on_trial, with_consent
@@ -41,6 +43,8 @@ class ScriptHost(ScriptStart):
         if options.is_course_own:
             _require_topology(options, group.settings.course_settings)
         options = with_consent(chosen(replace(options, is_course_own=False), group.settings))
+        if group.is_check:
+            options = _for_check(options)
         if not options.has_course:
             return SimulatedEntry(options, self)
         from p2pfl.script.simulation.course_nodes import SimulatedCourseEntry  # noqa: PLC0415 - peers need no course
@@ -52,6 +56,12 @@ class ScriptHost(ScriptStart):
         from p2pfl.script.simulation.course_nodes import coordinate  # noqa: PLC0415 - peers need no course
 
         self.turns.run(partial(coordinate, self))
+
+
+def _for_check(options: GroupOptions) -> GroupOptions:
+    """The options without masks; see restart_check.py. The others wait for a killed site, as they would under masks."""
+    accepted = given_policy(options.policy).accept  # the rest of the policy may require masks
+    return replace(options, masked=False, policy=Policy(accept=accepted), patience=math.inf)
 
 
 def _require_topology(options: GroupOptions, tables: Mapping[str, Any]) -> None:

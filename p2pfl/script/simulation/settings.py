@@ -44,6 +44,8 @@ class ScriptSettings(TopologyChoice):
     """The simulated time of one training on the median device; 0: its weight / devices.examples_per_second."""
     baselines: bool = False
     """Also run each site alone, and one site with all data, to show whether the group is worth it."""
+    check_restart: bool = False
+    """Also run with killed and restarted sites, and say whether they train the models of an unbroken run."""
     parallel: int | None = None
     """The most sites that compute at the same time, as on one GPU; by default one for each CPU."""
     network: NetworkSpec = field(default_factory=NetworkSpec)
@@ -96,6 +98,10 @@ class ScriptSettings(TopologyChoice):
         if not self.course_settings:
             return []
         return sorted(set(range(CourseShape(self.course_settings).seats)) - set(sites_of(self.course_settings)))
+
+    @property
+    def has_several_runs(self) -> bool:
+        return self.baselines or self.check_restart
 
     def outages(self) -> Availability:
         """The outages of all nodes, by their indexes; see `node_name`. Raises ConfigError for an invalid trace.

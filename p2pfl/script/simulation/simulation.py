@@ -1,4 +1,4 @@
-"""A whole simulation of a script: its baselines, its group, and the record in its folder."""
+"""A whole simulation of a script: its restart check, its baselines, its group, and the record in its folder."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
 from p2pfl.course.runs.group_runs import names_in_rounds
-from p2pfl.course.runs.rehearsals import REHEARSAL, Baseline, Rehearsal
+from p2pfl.course.runs.rehearsals import REHEARSAL, Baseline, Rehearsal, RestartCheck
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import UserError, require_posix
 from p2pfl.journal.disk import Folder
@@ -27,6 +28,7 @@ from p2pfl.script.simulation.member import GroupPlan
 from p2pfl.script.simulation.notes import equal_updates, less_training, shared_files
 from p2pfl.script.simulation.processes import ProcessWorld
 from p2pfl.script.simulation.record import GroupRecord
+from p2pfl.script.simulation.restart_check import check_restart
 from p2pfl.script.simulation.script import UserScript
 from p2pfl.script.simulation.settings import ScriptSettings
 from p2pfl.script.simulation.threads import sharing_process
@@ -57,6 +59,7 @@ class ScriptSimulation:
         self._settings = settings
         self._progress = progress
         self._runs: list[GroupRecord] = []  # those that have begun
+        self._restart_check: RestartCheck | None = None
 
     def run(self, folder: Path) -> Rehearsal:
         """Raises ScriptFailed, Stalled and UserError. The folder then has the run so far."""
@@ -105,33 +108,45 @@ class ScriptSimulation:
         self.stop.set()
 
     def _run_all(self, worlds: _Worlds, folder: Path) -> list[Baseline]:
-        """The baselines come first, so that the files which the script writes are the group's in the end."""
+        """The group comes last, so that the files which the script writes are the group's in the end."""
         settings = self._settings
+        if settings.check_restart:
+            new_record = partial(GroupRecord, indices=range(settings.nodes), on_mean=self._progress)
+            self._restart_check = check_restart(new_record, partial(self._run_check, worlds, folder))
         if not settings.baselines:
-            self._run_group(worlds, self.record, settings, folder)
+            self._run_group(worlds, self.record, GroupPlan(settings, folder))
             return []
         alone = [GroupRecord(f"site-{index} alone", [index], self._progress) for index in range(settings.nodes)]
         failures = (self._run_baseline(worlds, record, settings.nodes, folder / "alone") for record in alone)
         alone_failure = next(filter(None, failures), "")
         pooled = GroupRecord("pooled", [0], self._progress)
         pooled_failure = self._run_baseline(worlds, pooled, 1, folder / "pooled")
-        self._run_group(worlds, self.record, settings, folder)
+        self._run_group(worlds, self.record, GroupPlan(settings, folder))
         return [alone_baseline(alone, alone_failure), pooled_baseline(pooled, pooled_failure, self.record)]
 
     def _run_baseline(self, worlds: _Worlds, record: GroupRecord, size: int, folder: Path) -> str:
         """Returns a sentence if it has failed. A script that works in a group need not work alone."""
         settings = replace(self._settings, nodes=size, availability=AvailabilitySpec())
+        return self._try_group(worlds, record, GroupPlan(settings, folder, is_baseline=True))
+
+    def _run_check(self, worlds: _Worlds, folder: Path, record: GroupRecord) -> str:
+        """Returns a sentence if it has failed. It has no outages but those of the check, and keeps no folder."""
+        settings = replace(self._settings, availability=AvailabilitySpec())
+        with TemporaryDirectory(prefix="check-", dir=folder) as own:
+            return self._try_group(worlds, record, GroupPlan(settings, Path(own), is_check=True))
+
+    def _try_group(self, worlds: _Worlds, record: GroupRecord, plan: GroupPlan) -> str:
         try:
-            self._run_group(worlds, record, settings, folder)
+            self._run_group(worlds, record, plan)
         except (ScriptFailed, Stalled) as error:
             return _words_for(error)
         return ""
 
-    def _run_group(self, worlds: _Worlds, record: GroupRecord, settings: ScriptSettings, folder: Path) -> None:
+    def _run_group(self, worlds: _Worlds, record: GroupRecord, plan: GroupPlan) -> None:
         async def run() -> None:
             await worlds(plan, record).run()
 
-        plan = GroupPlan(settings, folder, tuple(site.name for site in record.sites), record.is_baseline)
+        plan = replace(plan, peers=tuple(site.name for site in record.sites))
         self._runs.append(record)
         with asyncio.Runner(loop_factory=partial(ScriptLoop, self.stop)) as runner:
             runner.run(run())
@@ -160,6 +175,7 @@ class ScriptSimulation:
             coordinator_bytes=sum(node.sent_bytes for node in record.coordinators),
             costs=record.costs,
             server_restarts={node.name: node.restarts for node in record.coordinators},
+            restart_check=self._restart_check,
         )
 
     def _course_words(self) -> str:

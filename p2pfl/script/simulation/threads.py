@@ -74,7 +74,7 @@ class _ThreadWorld(ScriptWorld):
         self._running: dict[SiteRecord, _ThreadStart] = {}
 
     def _start(self, site: SiteRecord, plan: StartPlan) -> asyncio.Future[object]:
-        if plan.number > 1 or (plan.group.settings.baselines and not self._running):
+        if plan.number > 1 or (plan.group.settings.has_several_runs and not self._running):
             gc.collect()  # earlier members have left tensors in cycles, and a GPU's allocator never asks for this
         state = self._switch.new_state([str(self._script)], plan.variables, plan.seed_generators)
         turns = ScriptThread(site.name, partial(self._switch.activate, state))
@@ -135,7 +135,7 @@ class _ThreadStart(ScriptHost):
 
     @property
     def is_mute(self) -> bool:
-        return self.plan.group.is_baseline or self.turns.is_killed
+        return self.plan.group.is_mute or self.turns.is_killed
 
     @property
     def blocks_others(self) -> bool:

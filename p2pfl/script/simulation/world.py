@@ -7,6 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextvars import copy_context
+from itertools import repeat
 from typing import Any
 
 from p2pfl.host.monitoring.words import span
@@ -58,6 +59,8 @@ class ScriptWorld(ABC):
         self._reopening: dict[SiteRecord, asyncio.Task[None]] = {}  # see `_reopen`
         record.coordinators = [] if plan.is_baseline else [SiteRecord(-1 - seat) for seat in settings.coordinators]
         record.on_course = self._start_coordinators
+        self._kill_due: dict[SiteRecord, asyncio.Future[None]] = {}  # for the latest start of each
+        record.on_kill_due = lambda site: self._kill_due[site].set_result(None)
 
     @abstractmethod
     def _start(self, site: SiteRecord, plan: StartPlan) -> asyncio.Future[object]:
@@ -193,20 +196,25 @@ class ScriptWorld(ABC):
 
     async def _host(self, site: SiteRecord) -> None:
         """Run a member's script whenever its host is up, until it has ended."""
-        uptimes = self._availability.uptimes(site.index)
+        # A restart check kills only the script, on a host that stays up.
+        uptimes = repeat((0.0, math.inf)) if self._plan.is_check else self._availability.uptimes(site.index)
         while (until := await self._await_uptime(uptimes)) is not None:
             is_too_late = self._loop.time() > 0 and not self._can_go_on()  # it would wait for the others for ever
             if is_too_late or await self._run_script(site, until):
                 return
 
     async def _run_script(self, site: SiteRecord, until: float, coordinates: CourseRun | None = None) -> bool:
-        """Start a script, and kill it at a virtual time. Returns whether it has ended before."""
+        """Start a script, and kill it at a virtual time or in a due round. Returns whether it has ended before."""
         now = self._loop.time()
         site.starts += 1
         site.started_for.add(coordinates)
-        life = self._start(site, StartPlan(self._plan, site.index, site.starts, now, coordinates))
+        self._kill_due[site] = self._loop.create_future()
+        plan = StartPlan(self._plan, site.index, site.starts, now, coordinates, frozenset(site.kills_due))
+        life = self._start(site, plan)
+        ends: list[asyncio.Future[Any]] = [life, self._kill_due[site]]
         try:
-            await asyncio.wait([life], timeout=None if until == math.inf else until - now)
+            timeout = None if until == math.inf else until - now
+            await asyncio.wait(ends, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         finally:
             if not life.done():
                 self._record.note_work_cut(site)

@@ -1,7 +1,9 @@
 """`--check-restart` finds the state that a restart loses, and blames a script for nothing else."""
 
 import json
+import os
 import random
+import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -227,6 +229,17 @@ def test_what_cannot_be_checked_is_not_blamed_on_the_script(cause):
 )
 def test_neither_rounding_nor_absences_pass_for_a_lost_state(options, topology, settings):
     assert check(partial(script, constant, **options), topology, **settings).verdict == "agrees"
+
+
+@COSTLY
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_the_others_wait_for_a_site_that_restarts_slowly(topology):
+    def starting():
+        if os.environ["P2PFL_RANK"] == "1":
+            time.sleep(7200)
+        script(constant)
+
+    assert check(starting, topology).verdict == "agrees"
 
 
 @COSTLY

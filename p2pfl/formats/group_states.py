@@ -83,6 +83,6 @@ def upgraded_local_facts(about: Mapping[str, Any]) -> dict[str, Any]:
 def _without_outside(entry: Mapping[str, Any]) -> dict[str, Any]:
     """A found optimizer or scaler. A scaler ignores the further items of its state."""
     _, (kind, items, versions) = entry["state"]
-    empty = [[name, ["dict", [], None]] for name in ("outside", "buffers")]
+    empty: list[Any] = [[name, ["dict", [], None]] for name in ("outside", "buffers")]
     state = ["object", [kind, [*items, *empty], versions]]
     return {**entry, "state": state, "form": "", "is_older": False, "is_on_trial": False}

@@ -74,7 +74,7 @@ class OptimizerState:
     def has_intended_rates(self) -> bool:
         """Whether its rates come from a restored scheduler, or from a setting that the script has changed."""
         scheduled = ([*map(float, each.get_last_lr())] for each in self.parts()[1:] if hasattr(each, "_last_lr"))
-        return self.is_restored and (self._is_changed or self.rates() in scheduled)
+        return self.is_restored and (self._is_changed or any(each == self.rates() for each in scheduled))
 
     def outside(self) -> dict[int, Tensor]:
         """The tensors that it trains outside of the model, such as a copy or a parameter of the loss, by position."""

@@ -17,7 +17,7 @@ def arrays_in(holder: Any, path: ArrayPath = ()) -> dict[ArrayPath, Any]:
     """The tensors and arrays within dicts, lists and tuples."""
     if is_array(holder):
         return {path: holder}
-    found = {}
+    found: dict[ArrayPath, Any] = {}
     for key, child in _children(holder):
         found |= arrays_in(child, (*path, key))
     return found

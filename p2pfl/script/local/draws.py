@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from p2pfl.modules.stateful import access_to
 from p2pfl.wire.arrays import is_array
@@ -32,7 +32,7 @@ def _states(generators: dict[str, object]) -> dict[str, Any]:
 def _comparable(state: Any) -> Any:
     """Numpy's state is a tuple with an array, torch's a tensor, and Keras's a list of arrays."""
     if is_array(state):
-        return state.tolist()
+        return cast("Any", state).tolist()
     if isinstance(state, dict):  # numpy with another bit generator
         return {key: _comparable(each) for key, each in state.items()}
     has_arrays = isinstance(state, tuple | list) and any(map(is_array, state))

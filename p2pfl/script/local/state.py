@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections.abc import Callable, Iterable
@@ -68,7 +69,9 @@ class LoopPlace(NamedTuple):
     is_replay: bool = False
     """Whether the first round begins from its own start, although it has its mean; see unended.py."""
     last_counted: int = 0
-    """A round, from 1, whose mean has this site; the latest one, as far as the topology knows it."""
+    """This site was in the mean of this round, from 1, or of a later one."""
+    is_last_known: bool = False
+    """Whether it was in no later one."""
 
 
 class LocalState:
@@ -95,6 +98,7 @@ class LocalState:
         self._problem: tuple[str, str] | None = None  # the same, if an optimizer could not be restored
         self._has_failed = False  # in the last save
         self._skips_rounds = False
+        self._last_sent = math.inf  # no update of a later round has left before this start
         self._process = os.getpid()
         self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
 
@@ -113,6 +117,7 @@ class LocalState:
         """
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
+        self._last_sent = place.last_counted if place.is_last_known else math.inf
         if place.home is None:
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
@@ -199,7 +204,7 @@ class LocalState:
         if self._files is None:
             return
         missing = self._missing if self._objects.is_lasting else None
-        for problem in (missing, self._problem, self._steps and self._steps.problem):
+        for problem in (missing, self._problem, None if self._steps is None else self._steps.problem):
             if problem is not None:
                 gate.stop("unsaved_state", *problem)
         found = self._objects.found
@@ -242,7 +247,7 @@ class LocalState:
     def _load(self, files: LocalFiles, saved: SavedState, tensors: Iterable[Any]) -> None:
         cure = f"delete {files.pattern} to begin the local state anew"
         about = upgraded_local_facts(saved.about)
-        if about["rounds"] < self._rounds and not about["kinds"]:
+        if about["rounds"] < min(self._rounds, self._last_sent) and not about["kinds"]:
             about["generators"] = {}  # an update that has left since may have their next numbers as its noise
         if about["rounds"] != self._rounds:  # it was saved only once, and has long been replaced
             about["found"] = {key: each for key, each in about["found"].items() if not each["is_on_trial"]}

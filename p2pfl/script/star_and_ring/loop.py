@@ -117,7 +117,9 @@ class CourseLoop:
         self._is_first_mean_lost = False  # It was lost before a restart, and the others wait in a call after it.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
-        self._last_counted = 0  # See `LoopPlace`. It is found when the script enters the loop, like the next.
+        self._last_counted: int | None = (
+            None  # See `LoopPlace`. It is found when the script enters the loop, like the next.
+        )
         self._is_replay = False
         self._has_finished = False  # This script has called `group.finish`.
         self._is_abandoned = False  # The loop has raised, since a site without consent will not come back.
@@ -127,7 +129,10 @@ class CourseLoop:
         home = self._home
         stage = int(ScriptStage.LOOP)
         skips_rounds = not self._course.is_in_step
-        return LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, self._is_replay, self._last_counted)
+        place = LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, self._is_replay)
+        if self._last_counted is None:
+            return place
+        return place._replace(last_counted=self._last_counted, is_last_known=True)
 
     @property
     def patience(self) -> float:

@@ -97,6 +97,8 @@ class MeanRecord(Message, reveals=Reveals.RANGES):
     """Up to this round. None if the course has none; see `ScriptCourse.has_tally`."""
     lost: int = 0
     """The number of the mean's absent sites that have no link to the server."""
+    last_counted: int = 0
+    """The latest round up to this one, from 1, whose mean has the seat that has asked; 0 if none is on record."""
 
     def without(self, idle: set[int]) -> MeanRecord:
         """The same without these seats, whose models have been mixed, but not changed."""
@@ -146,7 +148,10 @@ class StoredMeans:
         return [each for each in self._course.first_sites if self.server_of(each) == maker]
 
     def record_for(self, seat: int, round: int) -> MeanRecord:
-        return replace(self._mean_of(seat, round), tally=self._tally_for(seat, round + 1))
+        # The number comes from a peer, which must not keep this node searching.
+        earlier = range(min(round, self.rounds + self._edge_rounds), self._earlier.rounds - 1, -1)
+        last_counted = next((each + 1 for each in earlier if seat in self._mean_of(seat, each).seats), 0)
+        return replace(self._mean_of(seat, round), tally=self._tally_for(seat, round + 1), last_counted=last_counted)
 
     def _tally_for(self, seat: int, rounds: int) -> MissTally | None:
         # Some algorithms of gossip record no mean at all, and their sites have missed nothing.

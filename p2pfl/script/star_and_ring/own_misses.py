@@ -82,13 +82,15 @@ class OwnMisses:
         if record is not None and record.tally is not None:
             self._look(rounds, record.tally, "late")
 
-    async def last_counted(self, rounds: int) -> int:
-        """The last of so many rounds whose mean has this site, or 0. Without a tally, only the very last is known."""
-        if self._tally is not None and self._tallied == rounds:
-            rounds -= self._tally.streak
-        record = await self._fetch(rounds) if rounds > 0 else None
-        # The tally counts by seats, and this site may have taken over that of another.
-        return rounds if record is not None and self._seat.node.id in record.ids else 0
+    async def last_counted(self, rounds: int) -> int | None:
+        """The last of so many rounds whose mean has this site, or 0. None if the server cannot be asked."""
+        record = await self._fetch(rounds) if rounds else MeanRecord()
+        if record is not None and 0 < record.last_counted < rounds:
+            record = await self._fetch(record.last_counted)
+        if record is None:
+            return None
+        # This site may have taken over the seat of another.
+        return record.last_counted if self._seat.node.id in record.ids else 0
 
     async def _fetch(self, round: int) -> MeanRecord | None:
         seat = self._seat

@@ -71,7 +71,7 @@ async def test_trust_decides_in_a_tunnel_as_anywhere() -> None:
     assert isinstance(b, UntrustedPeer)
 
 
-@pytest.mark.parametrize("greeting", [b"", b"hello", b"\xff\xfe", b"p2pfl.v2.aesgcm" * 100, b"p2pfl.v4.rot13"])
+@pytest.mark.parametrize("greeting", [b"", b"hello", b"\xff\xfe", b"p2pfl.v2.aesgcm" * 100, b"p2pfl.v5.rot13"])
 async def test_garbage_for_a_greeting(greeting: bytes) -> None:
     near, far, _, back = tunnel()
     await near.send(greeting)
@@ -80,7 +80,7 @@ async def test_garbage_for_a_greeting(greeting: bytes) -> None:
     assert back.codes == [CloseCode.HANDSHAKE]
 
 
-@pytest.mark.parametrize("choice", [b"", b"p2pfl.v4.rot13", b"p2pfl.v3.aesgcm", bytes(MAX_GREETING + 1)])
+@pytest.mark.parametrize("choice", [b"", b"p2pfl.v5.rot13", b"p2pfl.v3.aesgcm", bytes(MAX_GREETING + 1)])
 async def test_garbage_for_a_choice(choice: bytes) -> None:
     near, far, out, _ = tunnel()
     await far.send(choice)

@@ -605,7 +605,7 @@ async def test_a_subprotocol_of_ours_is_mandatory() -> None:
     async with listening(transport(BOB)) as door:
         assert await status_of(door) == (400, "")
         assert await status_of(door, "chat") == (400, "")
-        assert await status_of(door, "p2pfl.v4.rot13") == (400, "")
+        assert await status_of(door, "p2pfl.v5.rot13") == (400, "")
         assert await status_of(door, "p2pfl.v9.aesgcm") == (426, ", ".join(offered_subprotocols()))
         assert await status_of(door, *offered_subprotocols(), path="/") == (404, "")
         assert await status_of(door, *offered_subprotocols()) == (101, "")

@@ -76,6 +76,13 @@ def test_what_a_restart_loses_is_found_and_its_cure_passes(rate, topology):
 
 
 @COSTLY
+def test_a_sampled_site_gets_its_default_generators_back():
+    drawing = partial(script, lambda _: random.random(), count=8)
+    found = check(drawing, "star", **{"course.fraction": 0.6, "unmasked": True, "may_be_left_out": True})
+    assert found.verdict == "agrees", found.sentence
+
+
+@COSTLY
 def test_a_state_that_one_site_builds_up_late_is_found():
     def late():
         with p2pfl.Group() as group:

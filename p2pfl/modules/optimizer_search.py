@@ -2,6 +2,7 @@
 
 import gc
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
 from torch.optim import Optimizer
@@ -27,7 +28,10 @@ def instances(*bases: type) -> list[Any]:
 
 def is_hidden(optimizer: Optimizer) -> bool:
     """Whether the search misses this optimizer, and so would miss a scheduler or a scaler that was built with it."""
-    return gc.get_freeze_count() > 0 and optimizer not in instances(Optimizer)
+    # The youngest objects come first, so an optimizer of this round is found at once. For the lazy steps, see
+    # `instances_of`.
+    generations = range(len(gc.get_threshold()))
+    return id(optimizer) not in map(id, chain.from_iterable(map(gc.get_objects, generations)))
 
 
 def schedulers_of(optimizer: Optimizer, found: Sequence[Any]) -> list[Any]:

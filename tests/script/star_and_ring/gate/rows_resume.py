@@ -42,7 +42,7 @@ class UnsavableSchedule(Scheduled):
     word = "unsaved_state"
     phrase = "StepLR"
 
-    def prepare(self):
-        super().prepare()
+    def train(self, round):
+        super().train(round)
         if self.is_culprit:
             self.scheduler.factors = itertools.count()

@@ -48,9 +48,9 @@ class LaunchOptions(TopologyChoice):
     arguments: Remainder = ()
     """For the script; {rank} becomes 0, 1 and so on."""
     fresh: bool = False
-    """Begin a new run, even if one is unfinished. Otherwise the same command continues the run."""
+    """Begin a new run, even if one is unfinished. Otherwise only a normal end of all sites does that."""
     run: str = ""
-    """Name of the run folder; by default script, number of processes and topology."""
+    """Name of the run folder; by default script, number of processes and topology. It is never replaced unasked."""
     is_module: Hidden[bool] = False
     """Whether -m precedes the script."""
 
@@ -76,7 +76,9 @@ def launch_command(arguments: list[str]) -> int:
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
         first = Launched(0, len(hosts), hosts[0], course, hosts, str(folder.absolute()), str(key))
         first = replace(first, settings=settings, unmasked=options.unmasked, may_be_left_out=options.may_be_left_out)
-        first = replace(first, accept=checked_words(options.accept))
+        run_list = Path(secrets, "runs")
+        run_list.touch()
+        first = replace(first, accept=checked_words(options.accept), run_list=str(run_list))
         places = [replace(first, rank=rank) for rank in range(options.nodes)]
         sys.stderr.write(f"to follow this run: {command_line('status', folder, '--watch')}\n")
         try:
@@ -84,6 +86,9 @@ def launch_command(arguments: list[str]) -> int:
         except asyncio.CancelledError:
             sys.stderr.write("interrupted; the same command continues the run\n")
             return Exit.INTERRUPTED
+        from p2pfl.script.loop.last_start import mark_ended  # noqa: PLC0415 - --help needs no numpy
+
+        mark_ended(first.listed_runs())
     if folder.exists():
         sys.stdout.write(f"next: {command_line('view', folder)}\n")
     return Exit.DONE
@@ -109,12 +114,18 @@ def _group_folder(options: LaunchOptions) -> Path:
     folder = Path("runs", options.run or f"{stem}-launch-{options.nodes}{words}")
     is_foreign = any((folder / file).exists() for file in ("rehearsal.json", "course.json"))
     require(not is_foreign, f"--run: {folder} has a run of another command; give another name")
-    if folder.exists() and options.fresh:
-        from p2pfl.course.runs.run_folder import name_aside  # noqa: PLC0415 - --help needs no numpy
+    if not folder.exists():
+        return folder
+    from p2pfl.course.runs.run_folder import name_aside  # noqa: PLC0415 - --help needs no numpy
+    from p2pfl.formats.door import upgraded  # noqa: PLC0415 - likewise
+    from p2pfl.script.loop.last_start import have_all_ended  # noqa: PLC0415 - likewise
 
+    upgraded(folder).save()  # as a whole, since no site can tell how the others have ended
+    means_old_run = bool(options.run) or "changed_run" in options.accept  # the sites then judge it, as on hosts
+    if options.fresh or (have_all_ended(folder) and not means_old_run):
         sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
-    elif folder.exists():
-        sys.stderr.write(f"{folder} has a run, which the sites load; for a new one, write p2pfl launch --fresh\n")
+    else:
+        sys.stderr.write(f"{folder} has a run, which the sites resume; for a new one, write p2pfl launch --fresh\n")
     return folder
 
 

@@ -20,6 +20,8 @@ __all__ = ["STEPS"]
 _UNNAMED = "courses/_"
 _MEANS = "means.jsonl"
 _WEIGHTS_CALL = "the weights of round.average"
+# In the folder of a site, or in that of `p2pfl launch`: the run without a name, named runs, and those with a topology.
+_STARTS = tuple(f"{site}{home}starts.json" for site in ("", "site-*/*/") for home in ("", "runs/*/", "courses/*/"))
 
 
 class _Facts(msgspec.Struct):
@@ -117,6 +119,22 @@ def _sum_weights(home: Draft) -> None:
                 home.write(path.name, msgspec.json.encode(outcome))
 
 
+def _note_ends(folder: Draft) -> None:
+    """Say in each starts.json whether its program has ended normally. Format 11 knows only if it has left the group.
+
+    A program has ended if all runs in its folder are finished. Otherwise it must get past them to resume the others.
+    """
+    starts = {}
+    for path in (path for pattern in _STARTS for path in sorted(folder.path.glob(pattern))):
+        name = path.relative_to(folder.path).as_posix()
+        with suppress(ValueError):  # the run's own reader names the damage
+            starts[name] = msgspec.json.decode(_content(folder, name), type=dict[str, Any])
+    has_ended = all(start.get("is_finished") for start in starts.values())
+    for name, start in starts.items():
+        if "has_ended" not in start:
+            folder.write(name, msgspec.json.encode(start | {"has_ended": has_ended}))
+
+
 def _facts_in(folder: Draft, name: str) -> _Facts | None:
     """None if the file is missing or damaged."""
     try:
@@ -141,4 +159,4 @@ def _lines(content: bytes, kind: Any) -> Iterator[Any]:
             yield msgspec.json.decode(line, type=kind)
 
 
-STEPS = (_name_run, _record_means, _sum_weights)
+STEPS = (_name_run, _record_means, _sum_weights, _note_ends)

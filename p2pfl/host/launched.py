@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ class Launched:
     unmasked: bool = False
     may_be_left_out: bool = False
     accept: tuple[str, ...] = ()
+    run_list: str = ""  # the file in which the sites list the folders of their runs for the command
 
     @classmethod
     def here(cls) -> Launched | None:
@@ -45,6 +47,14 @@ class Launched:
         """The variables for the script. torchrun's names would make trainers look for a process group."""
         told = msgspec.json.encode(self).decode()
         return {_VARIABLE: told, "P2PFL_RANK": str(self.rank), "P2PFL_SIZE": str(self.size)}
+
+    def list_run(self, home: Path) -> None:
+        """Tell the command of a run that this site is in."""
+        with Path(self.run_list).open("ab") as file:
+            file.write(os.fsencode(home) + b"\0")  # the only byte that no path has
+
+    def listed_runs(self) -> set[Path]:
+        return {Path(os.fsdecode(home)) for home in Path(self.run_list).read_bytes().split(b"\0") if home}
 
 
 def site_name(index: int) -> str:

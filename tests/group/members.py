@@ -14,6 +14,7 @@ from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.node.events import Note
+from p2pfl.script.loop.last_start import own_runs
 from p2pfl.sums.absences.left_out import OWN, store_left_out
 from p2pfl.sums.absences.notices import SiteAwaited, SiteWaitEnded
 from tests.node.kit import Log
@@ -51,11 +52,16 @@ def once(monkeypatch, owner, name, fault):
     monkeypatch.setattr(owner, name, replaced)
 
 
+def as_after_a_kill() -> None:
+    """Let the next start count as a new process whose last one was killed, so that it may resume a finished run."""
+    own_runs.clear()
+
+
 class Hosts:
     """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts.
 
     Identities, secrets and random names follow from `seed`, so a run repeats. Pass `may_be_left_out=True`, here or to
-    `start`, where a test is about going on without a site.
+    `start`, where a test is about going on without a site. Each start is `as_after_a_kill`.
     """
 
     defaults: ClassVar[dict[str, Any]] = {}
@@ -102,6 +108,7 @@ class Hosts:
         return {"peers": self.addresses, "folder": folder, **self.defaults, **self.options, **options}
 
     async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
+        as_after_a_kill()
         async with self.node(number) as node, Group(node, **self.options_of(number, options)) as group:
             self.groups[number] = group
             return await program(group, number)

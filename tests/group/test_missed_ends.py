@@ -20,7 +20,7 @@ from p2pfl.group.member.missed_end import EndNotTaken
 from p2pfl.group.member.runs import KeptRun, home_in
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.node.events import HandlerFailed, Note, PeerMisbehaved
-from tests.group.members import BRIEF, Hosts, until
+from tests.group.members import BRIEF, Hosts, as_after_a_kill, until
 from tests.group.sites import now
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -62,6 +62,7 @@ class Folds:
             self.hosts.tasks[number] = asyncio.create_task(self._script(number, names or self.names, options))
 
     async def _script(self, number, names, options):
+        as_after_a_kill()
         hosts = self.hosts
         options = hosts.options_of(number, options)
         for name in names:

@@ -131,5 +131,6 @@ def test_five_folds_outlast_a_reboot_at_the_end_of_the_second_and_one_script_han
 
         shutil.rmtree(tmp_path / "3" / "runs")
         waiting = start(3)
-        assert len(folds_of(start(1))) == 5
+        holder = start(1)
+        assert holder.communicate(timeout=300)[0] == b"" and holder.returncode == 1  # its own start is a second one
         assert [each[:3] for each in folds_of(waiting)] == expected

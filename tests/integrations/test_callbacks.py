@@ -19,6 +19,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.integrations.runs import agreed_rounds
 from p2pfl.learn.training.corrected import CorrectedSteps
 from tests.end_to_end.process import free_port
+from tests.group.members import as_after_a_kill
 from tests.script.star_and_ring.stars import star
 
 pytestmark = [
@@ -53,6 +54,7 @@ class Classifier(nn.Module):
 
 def lone_group(folder: Path) -> Group:
     address = f"127.0.0.1:{free_port()}"
+    as_after_a_kill()
     return Group(peers=address, listen=address, masked=False, folder=folder / "state")
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl import Identity, InvalidTree, UserError
+from p2pfl import Identity, InvalidTree, PolicyError, UserError
 from p2pfl.consensus.snapshots import Snapshot, saved_snapshot
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.formats.group_states import as_proposed, is_beyond_checks
@@ -116,6 +116,21 @@ async def test_a_finished_run_is_not_trained_again(name, rounds, momentum, tmp_p
     outcomes = await StoredRun(name, tmp_path).restart()
     assert_models(outcomes, expected(rounds, rounds, momentum))
     assert [trained for _, trained, _ in outcomes] == [[]] * 3
+
+
+@pytest.mark.parametrize("has_unfinished_run", [False, True])
+async def test_format_11_has_ended_normally_unless_a_run_is_unfinished(has_unfinished_run, tmp_path, monkeypatch):
+    stored = StoredRun("finish", tmp_path, ELEVENTH)
+    monkeypatch.setattr("p2pfl.script.loop.starts.own_arguments", lambda: ["finish"])
+    monkeypatch.setattr("p2pfl.script.loop.starts.source_at", lambda path: None)
+    monkeypatch.setattr("p2pfl.script.loop.starts.own_sources", dict)
+    if has_unfinished_run:  # as after a kill in a later fold
+        shutil.copytree(tmp_path / "killed/1/runs", tmp_path / "finished/1/runs", dirs_exist_ok=True)
+    [outcome] = await stored.restart(members=[1])
+    if has_unfinished_run:
+        assert_models([outcome], expected(3, 3))
+    else:
+        assert isinstance(outcome, PolicyError) and outcome.rules == ("changed_run",)
 
 
 @each_finished

@@ -7,6 +7,8 @@ import struct
 import pytest
 
 from p2pfl.course.runs.script_folders import course_home
+from p2pfl.formats.door import upgraded
+from p2pfl.script.loop.last_start import LastStart, have_all_ended
 from p2pfl.script.star_and_ring.record import RunHome, homes_in, upgrade_runs
 from p2pfl.script.star_and_ring.results import outcomes_in
 from tests.preloaded import NODE
@@ -25,6 +27,17 @@ def test_a_stopped_run_goes_on(samples, topology, tmp_path, monkeypatch):
     stop = "0"  # a run that began anew would hang in its first round
     assert p2pfl("launch", *options_of(topology), str(SITES[topology]), "script.py", "pytree", stop) == 0
     check_results(topology)
+
+
+def test_no_site_of_a_launch_in_format_11_has_ended_while_another_must_resume(tmp_path):
+    runs = unpacked("topologies", tmp_path, ELEVENTH) / "runs"
+    for name, finished in (("script-launch-3-star", "site-0"), ("script-launch-4-ring", "site-*")):
+        for file in (runs / name).glob(f"{finished}/state/courses/table/starts.json"):
+            file.write_text(json.dumps(json.loads(file.read_text()) | {"is_finished": True, "counts": [3]}))
+        upgraded(runs / name).save()
+    upgrade_runs(runs / "script-launch-3-star/site-0/state")
+    assert not LastStart.stored_in(runs / "script-launch-3-star/site-0/state/courses/table").has_ended
+    assert have_all_ended(runs / "script-launch-4-ring")
 
 
 def files_in(folder):

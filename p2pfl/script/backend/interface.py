@@ -19,7 +19,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
 
-__all__ = ["GlobalModel", "LoopBackend", "RoundMean", "require_same_layout"]
+__all__ = ["GlobalModel", "LoopBackend", "RoundMean", "StartJudge", "require_same_layout"]
 
 
 class GlobalModel(Protocol):
@@ -44,6 +44,14 @@ class RoundMean(NamedTuple):
     and the next `round_after` gives the same round again, unless the others have made the mean meanwhile."""
     is_withdrawn: bool = False
     """Whether this site had a weight, and has taken its update out of the sum, as an outlier does."""
+
+
+class StartJudge(Protocol):
+    """Keeps a loop from passing off an old model as new. A back end calls it; see `ScriptStarts`."""
+
+    def open_loop(self, first: int | None, rounds: int) -> None: ...
+
+    def end_loop(self, rounds: int, *, is_over: bool) -> None: ...
 
 
 class LoopBackend(Protocol):

@@ -19,6 +19,7 @@ __all__ = ["advice_in_arguments", "in_arguments"]
 
 _OF_OPTIONS = {
     r"(add )?--unmasked or (pass )?masked=False": r"\2masked=False",
+    r"--(run|accept) \w+ or (?=\1=)": "",
     r"and --unmasked": "and masked=",
     r"--unmasked": "masked=False",
     r"--seat\b": "P2PFL_SEAT",

@@ -74,7 +74,7 @@ class GroupEntry(ProcessEntry[Program]):
         return checked_bits(bits, self._options)
 
     async def _new_backend(self, settings: LoopSettings) -> LoopCalls:
-        return LoopCalls(await self.admitted(), settings)
+        return LoopCalls(await self.admitted(), settings, self._starts)
 
     # -- life --------------------------------------------------------------------------------------------------------
 
@@ -93,7 +93,7 @@ class GroupEntry(ProcessEntry[Program]):
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
-        await self._compare_start(member.node.members.own.run, site.run.home, site.gate, can_grow=True)
+        await self._compare_start(member.node.members.own.run, site.run.home, site.gate)
         await self.program.noise.adopt(self._options.noise)
         self._track(site.run.home)
         return self.program
@@ -113,6 +113,10 @@ class GroupEntry(ProcessEntry[Program]):
         if self.member.script.count == ENDLESS:  # a service that is stopped may leave its loop by `break`
             return ending == "finish"
         return ending in ("count", "finish", "break")
+
+    @property
+    def _has_left_before(self) -> bool:
+        return self.member is not None and self.member.has_finished
 
     async def _leave(self, program: Program, error: type[BaseException] | None) -> None:
         await program.await_background()  # the end of its loop has cancelled it

@@ -1,7 +1,8 @@
-"""A run is its name, its code and its arguments. This file compares each start of a script with the one before.
+"""Judges each start of a script by the one before, so that an old model never passes for a new one.
 
-A finished run trains no more, so a start with another learning rate would succeed with the model of the old one. It is
-stopped. An unfinished run takes the change, since that is how a script is mended.
+A finished run trains no more, and nobody can list all that a script may have read anew. So it returns its results only
+to the same script after a kill or a failure, which a scheduler may have restarted. An unfinished run takes any change,
+since that is how a script is mended.
 """
 
 from __future__ import annotations
@@ -9,79 +10,63 @@ from __future__ import annotations
 import logging
 import re
 import shlex
-from dataclasses import dataclass, field, replace
+import sys
+from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime
 from difflib import SequenceMatcher
 from pathlib import Path
-
-import msgspec
+from typing import Any
 
 from p2pfl.bounds import ENDLESS
-from p2pfl.errors import JournalError
-from p2pfl.journal.disk import Folder
-from p2pfl.journal.json_lines import object_of
 from p2pfl.node.events import Note
-from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
+from p2pfl.script.loop.last_start import STARTS_FILE, LastStart, note_own_run, own_runs
 from p2pfl.script.loop.sources import SourceFile, own_arguments, own_sources, source_at
 from p2pfl.text import joined, some
 
-__all__ = ["ScriptStarts", "endless_loop_in"]
+__all__ = ["ScriptStarts"]
 
 log = logging.getLogger("p2pfl.events")
-_FILE = "starts.json"
 _KEPT_CHANGES = 100  # a service may be deployed anew every day, for years
 _ONE_NUMBER = re.compile(r"(-\S+ |\S+=)?\d+")  # such as 40, --rounds 40 or rounds=40
-
-
-@dataclass(frozen=True, slots=True)
-class _LastStart:
-    run: str
-    """Its id, since a folder that is partly deleted may get another run."""
-    arguments: list[str]
-    sources: dict[str, SourceFile]
-    counts: list[int] = field(default_factory=list)
-    """Those of the script's loops, once the run has finished."""
-    is_finished: bool = False
-    changes: list[str] = field(default_factory=list)
-    """A line for each change that the run has taken, the oldest first."""
-    endless_loop: int = 0
-    """The number of the loop without a count, from 1; 0 if the script has begun none."""
-
-
-def endless_loop_in(home: Path) -> object:
-    """See `_LastStart.endless_loop`. None if the file is missing or damaged."""
-    return object_of(home / _FILE).get("endless_loop")
+_NEW_RUN = 'begin a new run with --run NAME or run="NAME" at all sites'
 
 
 class ScriptStarts:
-    """The starts of one run at one site. Its methods raise PolicyError."""
+    """The starts of one run at one site. Its methods raise PolicyError.
 
-    def __init__(self, node: Node, run: str, home: Path, gate: Gate, *, can_grow: bool) -> None:
-        """Read the files, which blocks. `can_grow`: whether a higher count continues a finished run here."""
-        self._node = node
-        self._run = run
-        self._disk = Folder(home)
+    Their order is `enter`, then for each loop `begin_loop`, `open_loop` and `end_loop`, and then `leave`.
+    """
+
+    def __init__(self, run: str, home: Path, gate: Gate, tell: Callable[[Note], None]) -> None:
+        """Read the files, which blocks."""
+        self.is_stopped_at_end = False
+        """Whether the script was stopped behind the same loops that the last start had, and so knows the whole run."""
+        self._home = home.resolve()
         self._gate = gate
-        self._can_grow = can_grow
+        self._tell = tell
         self._counts: list[int] = []
         self._arguments = own_arguments()
         self._sources = own_sources()
-        self._last = self._stored() or _LastStart(self._run, self._arguments, self._sources)
+        self._last = self._stored(run) or LastStart(run, self._arguments, self._sources)
         for name, former in self._last.sources.items():  # the script may import some modules only later
             if name not in self._sources and (source := source_at(former.path)) is not None:
                 self._sources[name] = source
         self._edited = [name for name, former in self._last.sources.items() if self._is_edited(name, former)]
-        self._is_judged = False
+        # No scheduler restarts a notebook or a prompt. Their edits cannot be seen, and their normal end may be a kill.
+        is_interactive = hasattr(sys, "ps1")
+        self._is_second = self._last.has_ended or self._home in own_runs or is_interactive
+        self._has_grown = False  # whether a finished run has got a higher count
+        self._is_taken = False  # whether the stored start is this one
 
-    def _stored(self) -> _LastStart | None:
-        content = self._disk.read(_FILE)
+    def _stored(self, run: str) -> LastStart | None:
         try:
-            last = None if content is None else msgspec.json.decode(content, type=_LastStart)
+            last = LastStart.stored_in(self._home)
         except ValueError:
-            log.warning("%s is damaged, so this start is not compared with the last one", self._disk.path / _FILE)
+            log.warning("%s is damaged, so this start is not compared with the last one", self._home / STARTS_FILE)
             return None
-        return last if last is not None and last.run == self._run else None
+        return last if last is not None and last.run == run else None
 
     def _is_edited(self, name: str, former: SourceFile) -> bool:
         return name in self._sources and self._sources[name].digest != former.digest
@@ -98,44 +83,70 @@ class ScriptStarts:
         return joined(found)
 
     def enter(self) -> None:
-        """Judge this start, unless a loop may yet show that it only asks for more rounds."""
-        if not self._last.is_finished:
-            self._take(is_finished=False)
-        elif not (self._last.counts and self._can_grow):
-            self._refuse_change()
+        """Judge this start, unless only a loop can show whether it will train."""
+        if not self._last.is_finished and self._last.rounds is None:
+            self._take_change()
+        elif not self._last.counts:
+            self._take_repeat()
 
     def begin_loop(self, count: int) -> None:
-        """Call it before the loop gives a model."""
+        """Call it before the other sites learn of the loop's count."""
+        note_own_run(self._home)
         number = len(self._counts)
         self._counts.append(count)
         is_endless = count == ENDLESS
         if is_endless != (self._last.endless_loop == number + 1):
-            self._store(replace(self._last, endless_loop=number + 1 if is_endless else 0))
-        if not self._last.is_finished:
-            return
+            self._store(endless_loop=number + 1 if is_endless else 0)
         former = self._last.counts[number] if number < len(self._last.counts) else 0
-        if count > former and self._can_grow:
-            if not (is_endless or self._raises_only(count, former)):  # an endless run takes every change
-                self._refuse_change()
-            self._is_judged = True  # the user has asked for the change, and needs no note
-            self._take(is_finished=False)
-        elif number + 1 >= len(self._last.counts):
-            self._refuse_change()
+        if self._last.is_finished and count > former:
+            # An endless run takes every change.
+            if self._difference and not (is_endless or self._raises_only(count, former)):
+                cause = f"this run has finished, and can only get a higher count, but {self._difference}"
+                self._gate.stop("changed_run", cause, _NEW_RUN)
+            self._has_grown = True
+
+    def open_loop(self, first: int | None, rounds: int) -> None:
+        """Call it before the script gets a model. `first`: its first round, if any. `rounds`: those in that model."""
+        last = self._last
+        number = len(self._counts)
+        if first is None and number < len(last.counts):  # the script is on its way to a later loop
+            return
+        if last.is_finished:  # a restart may repeat the last round, which changes no model
+            is_repeat = first is None or first < (last.rounds or 0)
+        else:  # the script may have left by `break`; if it has missed rounds instead, the model is new to it
+            is_repeat = first is None and rounds == last.rounds
+        if is_repeat and number <= len(last.counts) and not self._has_grown:
+            self._take_repeat()
+        else:
+            self._take_change()
+            self._store(counts=self._counts + last.counts[number:])
+
+    def end_loop(self, rounds: int, *, is_over: bool) -> None:
+        """Call it however the script leaves a loop, since a kill may follow. `is_over`: by its count or `finish`."""
+        if self._is_taken and len(self._counts) == len(self._last.counts):
+            self._sources = own_sources() | self._sources  # a file that was edited meanwhile counts as it was read
+            self._store(sources=self._sources, rounds=rounds, is_finished=self._last.is_finished or is_over)
 
     def leave(self, *, is_finished: bool) -> None:
-        """Call it when the script has ended without an error."""
-        if self._last.is_finished:
-            self._refuse_change()
+        """Call it when the script has left the group without an error."""
+        if self._last.is_finished and not self._is_taken:
+            self._take_repeat()
         if is_finished:
-            self._sources = own_sources() | self._sources  # a file that was edited meanwhile counts as it was read
-            self._take(is_finished=True)
+            note_own_run(self._home)
+            self._sources = own_sources() | self._sources
+            self._take()
+            self._store(counts=[*self._counts], is_finished=True)
 
-    def _refuse_change(self) -> None:
-        if self._difference and not self._is_judged:
-            limit = "" if self._can_grow else " and gets no further rounds in this topology"
-            cause = f"this run has finished{limit}, so it would only return its old results, but {self._difference}"
-            self._gate.stop("changed_run", cause, "begin a new run with --run NAME at all sites")
-            self._is_judged = True
+    def _take_repeat(self) -> None:
+        """Let this start have the old results, if it only resumes the last one, or its user has asked for them."""
+        if self._is_second or self._difference:
+            cause = "this run has finished, so this start would train nothing, and only load the old results"
+            if self._difference:
+                cause = f"{cause}, although {self._difference}"
+            self.is_stopped_at_end = self._counts == self._last.counts
+            self._gate.stop("changed_run", cause, _NEW_RUN)
+            self.is_stopped_at_end = False
+        self._take()
 
     def _raises_only(self, count: int, former: int) -> bool:
         """Whether one number is all that differs. Then that number has raised the count."""
@@ -147,22 +158,25 @@ class ScriptStarts:
             return self._sources[name].is_edit_of(self._last.sources[name], count, former)
         return all(_differ_in_one_number(before, after) for before, after in changed)
 
-    def _take(self, *, is_finished: bool) -> None:
+    def _take_change(self) -> None:
+        """Let this start go on with the run, which is then unfinished."""
+        if self._difference and not self._has_grown:  # the user has asked for a higher count, and needs no note
+            self._tell(Note(f"this unfinished run goes on with a changed script: {self._difference}"))
+        self._is_second = False
+        self._last = replace(self._last, rounds=None, is_finished=False, has_ended=False)
+        self._take()
+
+    def _take(self) -> None:
         changes = self._last.changes
         if difference := self._difference:
             changes = [*changes, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC: {difference}"][-_KEPT_CHANGES:]
-            if not self._is_judged:
-                self._node.emit(Note(f"this unfinished run goes on with a changed script: {difference}"))
         self._edited = []
-        endless = self._last.endless_loop
-        self._store(_LastStart(self._run, self._arguments, self._sources, self._counts, is_finished, changes, endless))
+        self._is_taken = True
+        self._store(arguments=self._arguments, sources=self._sources, changes=changes)
 
-    def _store(self, last: _LastStart) -> None:
-        self._last = last
-        try:
-            self._disk.store(_FILE, msgspec.json.encode(self._last), durable=False)
-        except JournalError as error:  # a full disk does not end a run
-            log.warning("%s, so the next start is not compared with this one", error)
+    def _store(self, **changes: Any) -> None:
+        self._last = replace(self._last, **changes)
+        self._last.store(self._home)
 
 
 def _differ_in_one_number(before: list[str], after: list[str]) -> bool:

@@ -158,6 +158,11 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         """After `_leave`: whether the run has ended, and not only this site's part in it."""
 
     @property
+    @abstractmethod
+    def _has_left_before(self) -> bool:
+        """Whether an earlier start has left the run in good order, so that nobody waits for this site in a call."""
+
+    @property
     def last(self) -> LastResult | None:
         """The result of this member's last call."""
         return None if self.program is None else self.program.last
@@ -234,11 +239,11 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         """A simulation always begins anew, and each job is a run of its own."""
         return not self._options.is_simulated and self._options.job is None
 
-    async def _compare_start(self, run: str, home: Path | None, gate: Gate, *, can_grow: bool) -> None:
+    async def _compare_start(self, run: str, home: Path | None, gate: Gate) -> None:
         """See starts.py."""
         if home is None or not self._compares_starts:
             return
-        self._starts = await asyncio.to_thread(ScriptStarts, self.node, run, home, gate, can_grow=can_grow)
+        self._starts = await asyncio.to_thread(ScriptStarts, run, home, gate, self.node.emit)
         self._starts.enter()
 
     def _track(self, home: Path | None) -> None:
@@ -295,7 +300,9 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
                 if was_running:
                     await asyncio.wait([self._admission])
             if self.program is not None and self.node.is_running:
-                await self._leave(self.program, error)
+                # A second start may be meant for sites that have missed the end, and only a good leave waits for them.
+                serves_late_sites = self._starts is not None and self._starts.is_stopped_at_end
+                await self._leave(self.program, None if serves_late_sites and self._has_left_before else error)
                 if error is None and self._starts is not None:
                     self._starts.leave(is_finished=self._is_run_finished)
 

@@ -35,7 +35,7 @@ from p2pfl.group.status.run_notes import finished_note, joined_note
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.script.backend.accidents import MeanShare
 from p2pfl.script.backend.first_weights import FirstTensors
-from p2pfl.script.backend.interface import GlobalModel, RoundMean, require_same_layout
+from p2pfl.script.backend.interface import GlobalModel, RoundMean, StartJudge, require_same_layout
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.training_checks import TrainingChecks
@@ -66,7 +66,7 @@ _LONGEST_CHANGE = 1e29  # a sum refuses twice that as infinite
 class LoopCalls:
     """The `LoopBackend` among peers: one loop, as the next stage of a member's program."""
 
-    def __init__(self, program: Program, settings: LoopSettings) -> None:
+    def __init__(self, program: Program, settings: LoopSettings, starts: StartJudge | None = None) -> None:
         self.program = program
         self.node = program.member.node
         self.gate = program.noise.gate
@@ -77,6 +77,7 @@ class LoopCalls:
         """The start of the present round, if a restart runs that again for the local state; see unended.py."""
         self._start_file: StartFile | None = None
         self._settings = settings
+        self._starts = starts
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
@@ -232,6 +233,8 @@ class LoopCalls:
             self.begin_round(number, is_repeated=False)
         else:  # a script that has caught the error of its mean must not come to a normal end either
             self._raise_if_abandoned()
+        if last is None and self._starts is not None:
+            self._starts.open_loop(number, self.common.rounds)
         return number
 
     def _raise_if_abandoned(self) -> None:
@@ -470,6 +473,8 @@ class LoopCalls:
             self.program.move_to(self.stage - 1)
             return
         end = LoopEnd(self.common.rounds, self._settings.count)
+        if self._starts is not None:
+            self._starts.end_loop(end.rounds, is_over=end.rounds >= self._end)
         deferred_seconds = asyncio.get_running_loop().time() - self._deferred_since
         if deferred_seconds >= GRACE_SECONDS and not (self._settings.is_endless or self._is_over):
             self._history.abandon_loop("weights")  # the loop has given up, and a restart must not take that for `break`

@@ -146,7 +146,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         program = await self.admitted()
         is_first = program.report.place.stage is ScriptStage.BEFORE
         require(is_first, "a run in this topology has one loop of rounds; give each loop a Group with its own run=")
-        self._backend = CourseLoop(program, settings)
+        self._backend = CourseLoop(program, settings, self._starts)
         return self._backend
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
                 # `Node.linked_to` ends this wait, and so do the hub's news and the records of other nodes.
                 await seat.until(lambda: not self._neighbours.dial_missing())
         self.program = CourseProgram(seat, GroupNoise(self._noise_site()))
-        await self._compare_start(seat.home.facts.run, seat.home.path, self.program.noise.gate, can_grow=False)
+        await self._compare_start(seat.home.facts.run, seat.home.path, self.program.noise.gate)
         await self.program.noise.adopt(self._options.noise)
         self._track(seat.home.path)
         return self.program
@@ -236,6 +236,10 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     @property
     def _is_run_finished(self) -> bool:
         return self._seat.home.facts.has_left
+
+    @property
+    def _has_left_before(self) -> bool:
+        return self._seat.was_finished
 
     async def _leave(self, program: CourseProgram, error: type[BaseException] | None) -> None:
         if error is not None:  # A failed script says no goodbye, so the others expect it back as after a crash.

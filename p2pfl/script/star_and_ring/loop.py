@@ -35,7 +35,7 @@ from p2pfl.rounds.steering import MadeMean
 from p2pfl.script.backend.accidents import MeanShare
 from p2pfl.script.backend.empty_result import LastResult
 from p2pfl.script.backend.first_weights import FirstTensors
-from p2pfl.script.backend.interface import GlobalModel, RoundMean
+from p2pfl.script.backend.interface import GlobalModel, RoundMean, StartJudge
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.training_checks import TrainingChecks
@@ -79,7 +79,7 @@ class _RoundOutcome(NamedTuple):
 class CourseLoop:
     """The only loop of a script in a course."""
 
-    def __init__(self, program: CourseProgram, settings: LoopSettings) -> None:
+    def __init__(self, program: CourseProgram, settings: LoopSettings, starts: StartJudge | None) -> None:
         self.node = program.seat.node
         self.gate = program.noise.gate
         self.noise = program.noise
@@ -89,6 +89,7 @@ class CourseLoop:
         self._course = program.seat.course
         self._home = program.seat.home
         self._settings = settings
+        self._starts = starts
         self._misses = OwnMisses(program.seat)
 
         # These need the script's model, so `opening` and `open` make them.
@@ -257,6 +258,8 @@ class CourseLoop:
         else:
             self._raise_if_short()
             self._final.raise_if_lacking()
+        if last is None and self._starts is not None:
+            self._starts.open_loop(number, self.common.rounds)
         return number
 
     def _raise_if_short(self) -> None:
@@ -577,6 +580,8 @@ class CourseLoop:
         if not was_entered:  # The loop has failed to open, so there is no round to end and no exit to report.
             return
         self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
+        if self._starts is not None:
+            self._starts.end_loop(self.common.rounds, is_over=self.common is self._final.model)
         leaving = None
         if self.common is not self._final.model:
             leaving = self._leave_early()

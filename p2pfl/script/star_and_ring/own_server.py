@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from p2pfl.errors import CourseError, require
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.privacy.gate import Gate
 from p2pfl.script.loop.argument_words import advice_in_arguments
 from p2pfl.script.loop.group_roles import GroupRoles
+from p2pfl.script.loop.last_start import note_own_run
+from p2pfl.script.loop.starts import ScriptStarts
 from p2pfl.script.star_and_ring.coordinator import DESERTED, coordinate_trial
 from p2pfl.script.star_and_ring.neighbours import Neighbours
 from p2pfl.script.star_and_ring.place import CoursePlace
@@ -17,6 +22,8 @@ from p2pfl.script.star_and_ring.record import RunHome
 from p2pfl.script.star_and_ring.seat import ScriptSeat
 
 __all__ = ["serve"]
+
+log = logging.getLogger("p2pfl.events")
 
 
 async def serve(given: GroupOptions) -> None:
@@ -35,9 +42,14 @@ async def _serve(given: GroupOptions) -> None:
         options = place.node_options()
         if not given.peers:  # Without a name, the server would store the run of whichever site comes first.
             RunHome(options.runs).update(name=given.run)
+        home = options.runs.resolve()
+        # The run has an id only once a site has come, so its name stands for that.
+        starts = await asyncio.to_thread(ScriptStarts, given.run, home, Gate(place.policy, home), log.warning)
+        note_own_run(home)
         await coordinate_trial(place.course, options, place.process, partial(_with_own_roles, given))
         if not RunHome(options.runs).facts.has_left:
             raise CourseError(f"{DESERTED}; to resume the run, start the server and the sites again")
+        starts.leave(is_finished=True)  # only now, since a second start may be meant for sites that lack the model
 
 
 @asynccontextmanager

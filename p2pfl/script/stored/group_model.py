@@ -32,7 +32,7 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.script.backend.models import frozen_digest
-from p2pfl.script.loop.starts import endless_loop_in
+from p2pfl.script.loop.last_start import endless_loop_in
 from p2pfl.script.stored.last_model import LAST_MODEL, LastModel, last_model_in
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash

@@ -1,8 +1,9 @@
-"""A run is its name, its code and its arguments."""
+"""A finished run gives its results only to a start that resumes the last one."""
 
 import asyncio
 import json
 import sys
+from collections import Counter
 from types import ModuleType
 
 import numpy as np
@@ -12,8 +13,10 @@ import p2pfl
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.gate import Gate, stored_words
 from p2pfl.privacy.policy import Policy
+from p2pfl.script.loop.last_start import have_all_ended, mark_ended
 from p2pfl.script.loop.starts import ScriptStarts
 from p2pfl.script.loop.stay import ProcessEntry
+from tests.group.members import as_after_a_kill
 from tests.script.star_and_ring.gate.kit import TOPOLOGIES
 
 
@@ -23,6 +26,7 @@ class Project:
     def __init__(self, folder, monkeypatch):
         self.folder, self.monkeypatch = folder, monkeypatch
         self.notes = []
+        self.rounds = Counter()  # that each loop of each run has had
         self.load("__main__", "train.py", "rounds(model, 20); width = 20")
 
     def load(self, module, name, text):
@@ -33,12 +37,20 @@ class Project:
     def emit(self, note):
         self.notes.append(str(note))
 
-    def start(self, arguments="", counts=(20,), *, finishes=True, accept=(), run="id", can_grow=True):
+    def start(self, arguments="", counts=(20,), *, finishes=True, accept=(), run="id"):
+        """A process that is killed: after it has left the group, or unless it `finishes`, in its last loop."""
+        as_after_a_kill()
         self.monkeypatch.setattr(sys, "argv", ["train.py", *arguments.split()])
-        starts = ScriptStarts(self, run, self.folder, Gate(Policy(accept=accept), self.folder), can_grow=can_grow)
+        starts = ScriptStarts(run, self.folder, Gate(Policy(accept=accept), self.folder), self.emit)
         starts.enter()
-        for count in counts:
+        for number, count in enumerate(counts):
+            rounds = self.rounds[run, number]
             starts.begin_loop(count)
+            starts.open_loop(rounds if rounds < count else None, rounds)
+            if not finishes and number + 1 == len(counts):
+                return
+            self.rounds[run, number] = max(rounds, count)
+            starts.end_loop(self.rounds[run, number], is_over=True)
         if finishes:
             starts.leave(is_finished=True)
 
@@ -61,6 +73,61 @@ def test_a_finished_run_refuses_other_arguments_and_still_takes_its_own(project,
     project.start("--lr 0.1", counts)
     project.refusal("--lr 0.2", counts)
     assert not project.notes
+
+
+@pytest.mark.parametrize("counts", [(), (20,), (20, 5)])
+def test_after_a_normal_end_only_the_word_gets_the_old_results(project, counts):
+    project.start(counts=counts)
+    mark_ended([project.folder])
+    project.refusal(counts=counts)
+    project.start(counts=counts, accept=["changed_run"])
+    project.refusal(counts=counts)
+
+
+def test_a_higher_count_goes_on_after_a_normal_end_and_resumes_after_a_kill(project):
+    project.start("--rounds 20")
+    mark_ended([project.folder])
+    project.refusal("--rounds 10", [10])
+    project.start("--rounds 40", [40])
+    project.start("--rounds 40", [40])
+
+
+def test_a_script_without_the_last_loop_is_stopped_when_it_leaves(project):
+    project.start(counts=[20, 5])
+    mark_ended([project.folder])
+    with pytest.raises(PolicyError, match="changed_run"):
+        project.start(counts=[20])
+
+
+def test_a_finished_loop_does_not_bar_the_mending_of_a_later_one(project):
+    for rate in (1, 2, 3):
+        project.start(f"--lr {rate}", [20, 5], finishes=False)
+    assert len(project.notes) == 2
+
+
+def test_a_prompt_gets_no_old_results_even_after_a_kill(project, monkeypatch):
+    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
+    project.start(finishes=False)
+    project.start()
+    project.refusal()
+
+
+def test_a_program_has_ended_only_if_some_site_has_finished_each_of_its_runs(tmp_path, monkeypatch):
+    def fold(name, run, **options):
+        (tmp_path / name).mkdir(exist_ok=True)
+        Project(tmp_path / name, monkeypatch).start(run=run, **options)
+        return tmp_path / name
+
+    homes = [fold("first", "a"), fold("second", "b", finishes=False), tmp_path / "deleted"]
+    mark_ended(homes)
+    fold("first", "a")
+    homes.append(fold("second at another site", "b"))
+    fold("only messages", "c", counts=(), finishes=False)
+    assert not have_all_ended(tmp_path)
+    mark_ended(homes)
+    assert have_all_ended(tmp_path)
+    fold("of an earlier launch", "d", finishes=False)
+    assert not have_all_ended(tmp_path)
 
 
 def test_imported_modules_and_files_of_settings_count_and_other_files_do_not(project):
@@ -102,7 +169,6 @@ def test_the_count_may_be_raised_in_the_code_and_in_a_later_loop(project):
     project.refusal(counts=[5, 400])
     project.load("__main__", "train.py", "rounds(model, 400); width = 20")
     project.refusal("--lr 2", counts=[5, 400])
-    project.refusal(counts=[5, 400], can_grow=False)
     project.start(counts=[5, 400], finishes=False)
     project.start("--lr 2", counts=[5, 400])  # the run is unfinished again
 

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.script.places.placing import placed
 from p2pfl.script.places.variables import HostSettings
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of, consenting
+from tests.group.members import Hosts, all_of, as_after_a_kill, consenting
 from tests.manual.ways_in import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -52,6 +52,7 @@ async def test_members_of_one_host_keep_their_index_after_the_shortest_stay(tmp_
     first = await all_of(*(index(number, 0.1 * number) for number in range(3)))
     assert sorted(first) == [0, 1, 2]
     for _ in range(2):
+        as_after_a_kill()
         assert await all_of(*(index(number, 0.1 * (2 - first[number])) for number in range(3))) == first
 
 
@@ -180,7 +181,7 @@ def test_launch_replaces_real_hosts_resumes_and_ends_with_one_ctrl_c(tmp_path):
     said = launch(2).communicate(timeout=120)[0].splitlines()
     assert "--watch" in said[0]
     assert sorted(said[1:4]) == [f"[{index}] {index} of 3 has 2.00" for index in range(3)]
-    with launch(10) as process:
+    with launch(10, "--run", "train-launch-3") as process:
         notes = process.stdout.readline() + process.stdout.readline()
         assert "--fresh" in notes and "--watch" in notes
         assert all("asleep" in process.stdout.readline() for _ in range(3))

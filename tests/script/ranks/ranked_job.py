@@ -116,12 +116,12 @@ def sites_train_as_by_fedavg():
 
 
 def local_shards_return_bit_for_bit():
-    def run(name, count):
+    def run(name, count, **options):
         model = parallel(network())
         head = getattr(model, "module", model)[4]
         optimizer = torch.optim.AdamW(model.parameters(), 0.01)
         numbers = []
-        with group_of(name) as group:
+        with group_of(name, **options) as group:
             for each in group.rounds(model, count, local=[optimizer, head]):
                 train(model, optimizer, SITE)
                 each.average()
@@ -130,7 +130,7 @@ def local_shards_return_bit_for_bit():
         return numbers, [each.to_local() if isinstance(each, DTensor) else each for each in tensors]
 
     _, saved = run("local", 2)
-    numbers, restored = run("local", 2)
+    numbers, restored = run("local", 2, accept="changed_run")
     assert not numbers
     torch.testing.assert_close(restored, saved, atol=0, rtol=0)
     if RANK == 1:  # as if it was killed before its last save
@@ -161,7 +161,7 @@ def overlapped_rounds_give_each_rank_its_share():
 
 def a_restart_loads_the_finished_model():
     model = parallel(network())
-    with group_of("fedavg") as group:
+    with group_of("fedavg", accept="changed_run") as group:
         assert list(group.rounds(model, 9)) == []
     torch.testing.assert_close(whole(model), fedavg(3), atol=1e-5, rtol=0)
 

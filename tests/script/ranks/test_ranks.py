@@ -75,6 +75,12 @@ for start, count in ((0, 2), (2, 3)):
     histories = [None, None]
     dist.all_gather_object(histories, group.history)
     assert histories[0] == histories[1] and len(group.history) == 2 * count
+try:
+    with p2pfl.Group(peers=sys.argv[1], listen=sys.argv[1], folder="state", masked=False) as group:
+        list(group.rounds({"w": torch.zeros(2)}, 3))
+    sys.exit("the finished run has passed for a new one")
+except p2pfl.PolicyError as error:
+    assert "changed_run" in str(error)
 dist.destroy_process_group()
 """
 

@@ -10,6 +10,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, CourseError
+from tests.group.members import as_after_a_kill
 from tests.script.star_and_ring.embedded import (
     FINAL,
     SERVER,
@@ -178,6 +179,7 @@ async def test_users_nodes_and_hosts_train_together_whoever_comes_first(topology
 async def test_a_node_has_one_run_after_another_and_replays_them(topology):
     async with places("memory") as where:
         for _ in range(2):
+            as_after_a_kill()
             for step in (1, 2):
                 program = functools.partial(train, step=step)
                 found = await whole_run(

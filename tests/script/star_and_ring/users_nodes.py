@@ -15,6 +15,7 @@ from p2pfl.script.places.simulated import simulated_host
 from p2pfl.script.simulation.wiring import signer_of
 from p2pfl.sim.loop import run_virtual
 from p2pfl.text import toml_value
+from tests.group.members import as_after_a_kill
 
 _SERVER = "server"
 _STAGGER_SECONDS = 0.001  # A server gives its seats in the order of arrival, and a trace names a site by its index.
@@ -144,6 +145,7 @@ class _Site:
 
     async def _start(self, seconds):
         """Run the program on a new node, and kill both after so long."""
+        as_after_a_kill()
         network = self.world.network
         transport = network.transport(signer=signer_of(0, self.index))
         self.node = p2pfl.Node(transport=transport, listen=self.name, name=self.name)

@@ -133,10 +133,10 @@ def local_shards_return_bit_for_bit():
     numbers, restored = run("local", 2, accept="changed_run")
     assert not numbers
     torch.testing.assert_close(restored, saved, atol=0, rtol=0)
-    if RANK == 1:  # as if it was killed before its last save
+    if RANK == 1:  # as if its last save was lost
         max(Path("site0/runs").glob("local-*/local-state-*rank-1-of-2*")).unlink()
     dist.barrier()
-    numbers, continued = run("local", 3)
+    numbers, continued = run("local", 3, accept="unsaved_state")
     assert numbers == [2] and continued[2] == (4 if SITE == 0 else 6), "the steps of AdamW"
 
 

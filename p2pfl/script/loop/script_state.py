@@ -70,7 +70,7 @@ class ScriptState:
 
     def find_optimizers(self) -> None:
         """Call it before the loop opens, so that the script has not yet changed their settings."""
-        if self.local.found is not None or not self.needs_restoring or "torch.optim" not in sys.modules:
+        if self.local.found is not None or not self.needs_restoring or sys.modules.get("torch") is None:
             return
         from p2pfl.modules.optimizers import LoopTensors  # noqa: PLC0415 - needs torch
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch

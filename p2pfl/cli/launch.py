@@ -125,7 +125,7 @@ def _group_folder(options: LaunchOptions) -> Path:
     if options.fresh or (have_all_ended(folder) and not means_old_run):
         sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
     else:
-        sys.stderr.write(f"{folder} has a run, which the sites resume; for a new one, write p2pfl launch --fresh\n")
+        sys.stderr.write(f"{folder} has a run, which goes on if it is unfinished; for a new one, add --fresh\n")
     return folder
 
 
@@ -172,10 +172,15 @@ async def _script(place: Launched, command: list[str], output: LabelledOutput, l
         await _stop(process)
         await asyncio.wait([showing], timeout=1)  # its own children may keep the pipe open
         showing.cancel()
+    if code < 0:  # it has had no time to say why
+        raise CourseError(
+            f"the script of site-{place.rank} was killed by signal {-code}, as when memory runs out, so all are "
+            "stopped; the same command continues the run"
+        )
     if code:
         raise CourseError(
             f"the script of site-{place.rank} has ended with the code {code}, so all are stopped; mend what its "
-            "lines above name, and the same command continues the run"
+            "lines above name, and the same command continues an unfinished run"
         )
 
 

@@ -76,6 +76,11 @@ class OptimizerState:
         scheduled = ([*map(float, each.get_last_lr())] for each in self.parts()[1:] if hasattr(each, "_last_lr"))
         return self.is_restored and (self._is_changed or any(each == self.rates() for each in scheduled))
 
+    def trains_as(self, other: OptimizerState) -> bool:
+        """Whether both have one class, and the very same tensors."""
+        is_alike = type(self.optimizer()) is type(other.optimizer())
+        return is_alike and [*map(id, self._tensors())] == [*map(id, other._tensors())]
+
     def outside(self) -> dict[int, Tensor]:
         """The tensors that it trains outside of the model, such as a copy or a parameter of the loss, by position."""
         tensors = self._tensors()

@@ -13,7 +13,7 @@ import torch
 
 import p2pfl
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of
+from tests.group.members import Hosts, all_of, as_after_a_kill
 from tests.group.test_guests import add, running
 from tests.link import certificates
 from tests.manual.test_docs import blocks
@@ -173,6 +173,7 @@ def test_the_local_state_of_the_page_returns_and_its_schedule_follows_the_rounds
         model = torch.nn.ModuleDict({"body": torch.nn.Linear(1, 1), "head": torch.nn.Linear(1, 1)})
         optimizer = torch.optim.SGD(model.parameters(), 1.0)
         address = f"127.0.0.1:{free_port()}"
+        as_after_a_kill()
         with p2pfl.Group(peers=address, listen=address, masked=False, folder=tmp_path, run=name) as group:
             group.rounds = lambda model, _, rounds=group.rounds, **options: rounds(model, 4, **options)
             found = page()[function](group, model, optimizer, schedule(optimizer), train, *more)

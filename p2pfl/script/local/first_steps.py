@@ -1,11 +1,12 @@
 """Notices an optimizer that a restart has put back to its beginning, although all saved state was restored.
 
 A script may compute its rate from a counter of its own, or fill a new optimizer from a variable. Neither can be
-restored. But the first step of a round shows the loss, so each round records how that step has begun.
+restored. But the steps of a round show the loss, so each round records how they have begun and ended.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,22 +24,40 @@ __all__ = ["FirstSteps"]
 
 
 @dataclass(frozen=True, slots=True)
-class _Step:
-    """The first step of one form of optimizer in the latest round that had one. A rate is given for each group."""
+class _Rates:
+    """The rates of an optimizer's groups at one point of each round."""
 
     round: int
-    has_moments: bool
-    first_rates: list[float]
-    """Those of the run's very first step."""
-    rates: list[float]
-    last_rates: list[float]
-    """Those at the end of that round."""
+    """The latest round that has got to that point."""
+    first: list[float]
+    latest: list[float]
+    has_left: bool = False
+    """Whether the rates have been others than the first, there or since."""
     has_returned: bool = False
-    """Whether the run has come back to its first rates by itself, as a cyclic schedule does."""
+    """Whether the run has come back to them by itself, as a cyclic schedule does."""
 
-    @property
-    def has_left_first(self) -> bool:
-        return self.rates != self.first_rates or self.last_rates != self.first_rates
+    def after(self, rates: list[float], round: int) -> _Rates:
+        has_returned = self.has_returned or (round > self.round and self.has_left and rates == self.first)
+        return _Rates(round, self.first, rates, rates != self.first, has_returned)
+
+    def are_rewound(self, rates: list[float], round: int) -> bool:
+        if rates != self.first:
+            return False
+        if round == self.round:
+            return rates != self.latest
+        return self.has_left and not self.has_returned
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """The latest round of one form of optimizer."""
+
+    has_moments: bool
+    """At its first step."""
+    opening: _Rates
+    """At that step."""
+    closing: _Rates | None = None
+    """At the end of the training. A script that sets its rate after each step still opens with the restored one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,75 +80,90 @@ class FirstSteps:
             stored = msgspec.json.decode(self._folder.read(self._name) or b"", type=_Record)
             if stored.origin == origin:
                 self._record = stored
-        self._unchecked = set(self._record.steps)  # the forms that have not stepped since the restart
+        self._unchecked = set(self._record.steps)  # the forms that have ended no round since the restart
         self._begun_empty: set[str] = set()  # those whose first step since then had no moments, perhaps rightly
+        self._round = 0
+        self._is_in_vain = False
         self._present: dict[str, OptimizerState] = {}  # those that have stepped in this round
 
     def had_moments(self, form: str, round: int) -> bool | None:
         """Whether this round's first step had any before the restart; None if it has not got that far."""
         step = self._record.steps.get(form)
-        return step.has_moments if step is not None and step.round == round else None
+        return step.has_moments if step is not None and step.opening.round == round else None
 
-    def begin_round(self) -> None:
+    def begin_round(self, round: int, *, is_in_vain: bool) -> None:
+        """A round in vain is checked, and not recorded."""
+        self._round = round
+        self._is_in_vain = is_in_vain
         self._present = {}
 
-    def note(self, state: OptimizerState, round: int, *, is_in_vain: bool) -> None:
+    def note(self, state: OptimizerState) -> None:
         """Call it before an optimizer's first step in a round."""
         form = state.form
         rates = state.rates()
         if form in self._present or rates is None:
             return
+        former = self._record.steps.get(form) or _Step(state.has_moments, _Rates(self._round, rates, rates))
+        is_rewound = form in self._unchecked and former.opening.are_rewound(rates, self._round)
+        # After a loss, the record stays as it is, so that the next start stops too.
+        if self._finds_lost_moments(state, former) or (is_rewound and self._finds_rewinding(state, rates)):
+            return
         self._present[form] = state
-        former = self._record.steps.get(form) or _Step(round, state.has_moments, rates, rates, rates)
-        problem = self._loss(state, rates, round, former)
-        if problem is not None:  # the record stays as it is, so that the next start stops too
-            self.problem = problem
-            del self._present[form]
-        elif not is_in_vain:
-            has_returned = round > former.round and rates == former.first_rates and former.has_left_first
-            step = _Step(
-                round, state.has_moments, former.first_rates, rates, rates, former.has_returned or has_returned
-            )
-            self._store(form, step)
+        self._store(form, _Step(state.has_moments, former.opening.after(rates, self._round), former.closing))
+
+    def end_training(self) -> None:
+        """Call it before the update leaves."""
+        for form, state, rates in self._stepped():
+            step = self._record.steps[form]
+            closing = step.closing or _Rates(self._round, rates, rates)
+            # A warm restart repeats the end of the first round too, and `note` has passed its beginning.
+            is_checked = form in self._unchecked and step.opening.latest != step.opening.first
+            if not (is_checked and closing.are_rewound(rates, self._round) and self._finds_rewinding(state, rates)):
+                self._store(form, replace(step, closing=closing.after(rates, self._round)))
 
     def end_round(self) -> None:
-        """Note the last rates. They tell of a decay if a kill comes before the next round's first step."""
-        for form, state in self._present.items():
-            # A scheduler is restored, or else begins anew in each round.
-            if state.optimizer() is None or "initial_lr" in state.param_groups[0]:
-                continue
+        """Note a decay since the first step. Nothing else tells of it if a kill comes before the next round's."""
+        for form, state, rates in self._stepped():
             step = self._record.steps[form]
-            rates = state.rates()
-            if rates is not None and rates != step.last_rates:
-                self._store(form, replace(step, last_rates=rates))
+            # A scheduler is restored, or else begins anew in each round.
+            if rates != step.opening.first and "initial_lr" not in state.param_groups[0]:
+                self._store(form, replace(step, opening=replace(step.opening, has_left=True)))
+        self._unchecked -= self._present.keys()
 
-    def _loss(self, state: OptimizerState, rates: list[float], round: int, former: _Step) -> tuple[str, str] | None:
+    def _stepped(self) -> Iterator[tuple[str, OptimizerState, list[float]]]:
+        """The optimizers of this round that the script still has, with their present rates."""
+        for form, state in self._present.items():
+            rates = None if state.optimizer() is None else state.rates()
+            if rates is not None and form in self._record.steps:
+                yield form, state, rates
+
+    def _finds_lost_moments(self, state: OptimizerState, former: _Step) -> bool:
         form = state.form
-        cure = "build it once before the loop, or keep its state in a dict in local="
-        lost_moments = f"the {state.kinds} has lost its moments in the restart", cure
+        is_lost = False
         if form in self._begun_empty:
             self._begun_empty.remove(form)
-            return lost_moments if state.has_moments else None
-        if form not in self._unchecked:
-            return None
-        self._unchecked.remove(form)
-        if not (state.has_moments or state.is_restored):
-            if former.has_moments:
-                return lost_moments
-            if former.round < round:  # only the next round shows whether this one should have had some
+            is_lost = state.has_moments
+        elif form in self._unchecked and not (state.has_moments or state.is_restored):
+            is_lost = former.has_moments
+            if not is_lost and former.opening.round < self._round:  # only the next round shows if it should have some
                 self._begun_empty.add(form)
-        if former.round == round:
-            had_other_rates = former.rates != rates
-        else:
-            had_other_rates = former.has_left_first and not former.has_returned
-        if rates == former.first_rates and had_other_rates and not state.has_intended_rates():
-            return (
-                f"after the restart, the rate of the {state.kinds} is back at {rates[0]:g}, with which the run began",
-                "compute it from the round, as with step = round.number * steps_per_round",
-            )
-        return None
+        if is_lost:
+            cure = "build it once before the loop, or keep its state in a dict in local="
+            self.problem = f"the {state.kinds} has lost its moments in the restart", cure
+        return is_lost
+
+    def _finds_rewinding(self, state: OptimizerState, rates: list[float]) -> bool:
+        if state.has_intended_rates():
+            return False
+        self.problem = (
+            f"after the restart, the rate of the {state.kinds} is back at {rates[0]:g}, as in the run's first round",
+            "compute it from the round, as with step = round.number * steps_per_round",
+        )
+        return True
 
     def _store(self, form: str, step: _Step) -> None:
+        if self._is_in_vain or step == self._record.steps.get(form):
+            return
         self._record.steps[form] = step
         with suppress(JournalError):  # the save of the local state reports a full disk
             self._folder.store(self._name, msgspec.json.encode(self._record), durable=False)

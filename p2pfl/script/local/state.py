@@ -175,7 +175,8 @@ class LocalState:
         found = self._objects.found
         assert found is not None, "it has seen the step"
         waiting = self._objects.waiting.pop(state.form, None) or self._objects.waiting.pop(key, None)
-        if waiting is not None and is_new and not self._was_kept(state, is_on_trial=waiting.is_on_trial):
+        is_doubtful = waiting is not None and (is_new or waiting.is_on_trial)
+        if waiting is not None and is_doubtful and not self._was_kept(state, is_on_trial=waiting.is_on_trial):
             waiting = None
 
         def load(saved: dict[str, Any]) -> None:
@@ -194,10 +195,6 @@ class LocalState:
         if is_on_trial:
             return bool(had_moments) and not state.has_moments
         return had_moments is not False
-
-    def _note_step(self, state: OptimizerState) -> None:
-        if self._steps is not None:
-            self._steps.note(state, self._number, is_in_vain=self.is_round_in_vain)
 
     def check_saved(self, gate: Gate) -> None:
         """Raises PolicyError if a restart has lost some state, or would lose it. Without a folder, nothing resumes."""
@@ -221,15 +218,18 @@ class LocalState:
         """Call it when the script asks for the mean."""
         if self._draws is not None:
             self._draws.look()
+        if self._steps is not None:
+            self._steps.end_training()
 
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
         if self._objects.found is not None:
             self._objects.found.round += 1
             self._objects.found.restore = self._restore_at_step
-            self._objects.found.note_step = self._note_step
+            if self._steps is not None:
+                self._objects.found.note_step = self._steps.note
         if self._steps is not None:
-            self._steps.begin_round()
+            self._steps.begin_round(number, is_in_vain=self.is_round_in_vain)
         self._number = number
         if self.is_round_in_vain:
             return

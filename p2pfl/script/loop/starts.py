@@ -30,7 +30,7 @@ __all__ = ["ScriptStarts"]
 log = logging.getLogger("p2pfl.events")
 _KEPT_CHANGES = 100  # a service may be deployed anew every day, for years
 _ONE_NUMBER = re.compile(r"(-\S+ |\S+=)?\d+")  # such as 40, --rounds 40 or rounds=40
-_NEW_RUN = 'begin a new run with --run NAME or run="NAME" at all sites'
+_NEW_RUN = 'begin a new run, with another name in --run NAME or run="NAME" at all sites'
 
 
 class ScriptStarts:

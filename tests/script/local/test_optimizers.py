@@ -181,6 +181,16 @@ class BuiltAfterEachMean(Plain):
         self.build()
 
 
+class Replaced(Plain):
+    """It begins with new moments in its second round, and a variable still has the first optimizer."""
+
+    def train(self, round):
+        if round == 1:
+            self.first = self.optimizer
+            self.build()
+        super().train(round)
+
+
 class BuiltOnDemand(Plain):
     """As a trainer, it keeps its optimizer, and begins a schedule in each round."""
 
@@ -232,7 +242,7 @@ class SharingGroups(Plain):
     ("kind", "name"),
     [
         *((kind, "step") for kind in (TwoOptimizers, OfStateDict, CatchingUp, SharingGroups)),
-        *((kind, "none") for kind in (Scaled, BuiltAnew, BuiltAfterEachMean, BuiltOnDemand, AddingGroups)),
+        *((kind, "none") for kind in (Scaled, BuiltAnew, BuiltAfterEachMean, Replaced, BuiltOnDemand, AddingGroups)),
     ],
 )
 async def test_other_ways_to_hold_an_optimizer_go_on_as_they_were(tmp_path, kind, name):

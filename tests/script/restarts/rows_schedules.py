@@ -65,6 +65,29 @@ class NanoGptByRound(NanoGpt):
         super().train(number)
 
 
+class RateAfterStep(Recipe):
+    """It sets the rate where a scheduler would step, so its first step after a restart still has the restored one."""
+
+    stop = REWOUND
+
+    def prepare(self):
+        self.optimizer = AdamW(self.model.parameters(), 0.005)
+        self.count = 0
+
+    def step(self, x, y):
+        super().step(x, y)
+        self.count += 1
+        set_rate(self.optimizer, 0.03 * warm_cosine(self.count))
+
+
+class RateAfterStepByRound(RateAfterStep):
+    stop = None
+
+    def train(self, number):
+        self.count = number * STEPS
+        super().train(number)
+
+
 class MnistExample(Recipe):
     """Torch's own example: Adadelta, and a decay at the end of each epoch, which here is before the mean."""
 

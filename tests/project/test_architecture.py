@@ -287,7 +287,9 @@ WITHIN = {  # from the top down; "" is the files of the folder itself
         "audit", "tuning", "client", "hosting", "status", "simulation", "trained_models", "verdict", "runs",
         "message_flow", "policy", "progress", "building", "",
     ),
-    "script": ("simulation", "", "star_and_ring", "stored", "ranks", "places", "loop", "peers", "backend", "local"),
+    "script": (
+        "simulation", "", "star_and_ring", "stored", "ranks", "places", "loop", "peers", "backend", "local", "checks",
+    ),
 }  # fmt: skip
 
 

@@ -13,7 +13,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.noise import GroupNoise
-from p2pfl.script.backend.training_checks import TrainingChecks
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout

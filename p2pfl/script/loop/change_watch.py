@@ -2,33 +2,23 @@
 
 from __future__ import annotations
 
-import re
 import sys
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from p2pfl.errors import UserError
 from p2pfl.script.backend.models import SharedModel, memory_of
+from p2pfl.script.checks.dropped_change import WHOLE_MODEL, ModelEdit, edit_among
 from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
-from p2pfl.sums.trees.layout import CHUNK, TreeBytes, named_statistics
+from p2pfl.sums.trees.layout import CHUNK, TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["ChangeWatch", "ModelEdit"]
+__all__ = ["ChangeWatch"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
-_WHOLE = "the model"  # stands for the name of a tensor, if the tensors themselves are others
-_BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
-
-
-class ModelEdit(NamedTuple):
-    """A change of the model since its last load."""
-
-    name: str
-    is_weight: bool
-    """Otherwise it is a buffer, which a forward pass may have moved, as it does a codebook."""
 
 
 class ChangeWatch:
@@ -68,25 +58,10 @@ class ChangeWatch:
         self._loaded = None
         if loaded is None or not (changed := self._changed(*loaded)):
             return None
-        layout = loaded[0].layout
-        running = {layout.leaves[at].name for at in named_statistics(layout)}
-        names = [name for name in changed if name not in running and not _BY_FORWARD.search(name)]
-        weights = self._weights_among(names) if names else []
-        if weights:
+        edit = edit_among(changed, loaded[0].layout, self._model.module, self._model.shared)
+        if edit is not None and edit.is_weight:
             self._watches_loads = False  # the loop ends now, unless the site accepts such changes
-            return ModelEdit(weights[0], is_weight=True)
-        return ModelEdit(names[0], is_weight=False) if names else None
-
-    def _weights_among(self, names: list[str]) -> list[str]:
-        """Masks count as weights. An embedding with `max_norm` does not, since each lookup rescales its rows."""
-        module = self._model.module
-        if module is None or names == [_WHOLE]:
-            return names
-        shared = self._model.shared()
-        tables = (each for each in module.modules() if getattr(each, "max_norm", None))
-        rescaled = {id(weight) for table in tables for weight in table.parameters(recurse=False)}
-        weights = set(map(id, module.parameters())) - rescaled
-        return [name for name in names if id(shared[name]) in weights or "mask" in name]
+        return edit
 
     def difference(self, form: FlatTree[Any], content: TreeBytes) -> str:
         """The name of the first shared tensor that lacks these numbers; empty if there is none."""
@@ -96,12 +71,12 @@ class ChangeWatch:
         try:
             tree = self._model.shared()
             if "jax" in sys.modules and any(map(_is_donated, walk(tree)[0])):
-                return [_WHOLE]
+                return [WHOLE_MODEL]
             leaves, present = FlatTree.form_of(tree)
         except UserError:  # the next mean says what is wrong with it
             return []
         if present.layout.leaves != form.layout.leaves:
-            return [_WHOLE]
+            return [WHOLE_MODEL]
         loaded = (entries for _, entries in form.layout.views(content))
         changed = {at for at, is_same in enumerate(map(_has_bytes, leaves, loaded, strict=True)) if not is_same}
         if not changed:

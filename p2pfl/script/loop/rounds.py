@@ -27,8 +27,10 @@ from p2pfl.script.backend.interface import GlobalModel, LoopBackend
 from p2pfl.script.backend.models import frozen_digest
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
-from p2pfl.script.backend.training_checks import TrainingChecks
 from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree
+from p2pfl.script.checks.dropped_change import FrozenCheck
+from p2pfl.script.checks.local_average import LocalAverageCheck
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LoopPlace
@@ -47,7 +49,6 @@ from p2pfl.script.loop.phases import (
 )
 from p2pfl.script.loop.script_state import ScriptState
 from p2pfl.script.loop.skips import RoundEnd, RoundSkips
-from p2pfl.script.loop.unshared import UnsharedWatch
 from p2pfl.script.peers.loop_calls import LoopCalls
 from p2pfl.script.peers.overlap import TravellingMean
 from p2pfl.sums.trees.flat import FlatTree
@@ -120,7 +121,8 @@ class GroupRounds[ModelT]:
         self._task = LoopTask()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
-        self._unshared: UnsharedWatch | None = None  # likewise
+        self._frozen: FrozenCheck | None = None  # likewise
+        self._averages: LocalAverageCheck | None = None  # likewise
         self._skips: RoundSkips | None = None  # likewise, from LoopEntered on
         self._is_finished = False  # whether the loop has had its last round, or the script has called `finish`
         self._finishing: int | None = None  # the round in which the script has called `finish`
@@ -176,8 +178,8 @@ class GroupRounds[ModelT]:
         await self._script.end_deferral(self._global_rounds())
         if round is not None:
             self._script.begin_round(round.number)
-            if self._unshared is not None:
-                self._unshared.begin_round()
+            if self._averages is not None:
+                self._averages.begin_round()
             if self._noise is not None:
                 self._noise.begin_round(round.number, self._model)
         return round
@@ -284,8 +286,7 @@ class GroupRounds[ModelT]:
             await self._noise.before_loop(self._model, self._settings.local)
             # Frozen parameters can be far larger than the shared ones, and reading them would block the event loop.
             frozen = await asyncio.to_thread(self._frozen_digest)
-            copies = LocalObjects(self._settings.local).possible_averages()
-            self._unshared = await asyncio.to_thread(UnsharedWatch, self._model, copies, backend.gate)
+            await asyncio.to_thread(self._watch_unshared)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
             self._checks = TrainingChecks(backend.node, backend.gate, form.layout, is_endless=self._settings.is_endless)
@@ -293,6 +294,14 @@ class GroupRounds[ModelT]:
         self._skips = RoundSkips(backend, self._checks, self._settings)
         self._taken = backend.common
         self._enter(LoopEntered())
+
+    def _watch_unshared(self) -> None:
+        """Begin to watch the tensors that no mean gets. It blocks."""
+        model = self._model
+        gate = self._backend.gate
+        copies = [] if model.module is None else LocalObjects(self._settings.local).possible_averages()
+        self._frozen = FrozenCheck(gate, model.frozen, model.followers)
+        self._averages = LocalAverageCheck(gate, copies, model.shared)
 
     async def _from_global_model(self, last: int | None) -> RoundTraining | None:
         """Begin the round after `last`, or the one that the group has reached, from the global model."""
@@ -376,8 +385,8 @@ class GroupRounds[ModelT]:
         number = training.number
         travelling = training.travelling
         try:
-            if weight and self._unshared is not None:
-                await self._unshared.check()
+            if weight:
+                await self._check_unshared()
             # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
             weight = await self._backend.noise.before_mean(self._skips.allowed_weight(weight))
         except asyncio.CancelledError:
@@ -403,6 +412,14 @@ class GroupRounds[ModelT]:
             call = await self._calls.mean_call(read, weight, is_overlapped=True)
             self._enter(FragmentDue(number, call))
         return RoundEnd(travelling is not None and travelling.is_counted, is_skipped=not weight)
+
+    async def _check_unshared(self) -> None:
+        """Look for a part of the training that the update lacks. Raises PolicyError and InvalidTree."""
+        if self._frozen is None or self._averages is None:  # only the rank that has the node watches them
+            return
+        self._model.check_whole()
+        self._averages.check()
+        await self._frozen.check()
 
     async def _average_now(
         self, number: int, read: Callable[[], FlatTree[Any]], weight: float, skips: RoundSkips
@@ -482,8 +499,8 @@ class GroupRounds[ModelT]:
         """End the loop, and load the last common state."""
         # This runs when `break` drops the iterator, so it cannot wait. It also runs again at the end of the group.
         self._model.watch.close()
-        if self._unshared is not None:
-            self._unshared.close()
+        if self._averages is not None:
+            self._averages.close()
         if self.is_open:
             self._charge_local_state()  # before `leave` saves that state
         self._script.leave()

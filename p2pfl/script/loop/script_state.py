@@ -9,16 +9,18 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from p2pfl.modules.stateful import keras_seeds, unseen_library
+from p2pfl.modules.stateful import keras_seeds
 from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import memory_of, shared_model
 from p2pfl.script.backend.settings import LoopSettings
+from p2pfl.script.checks.dropped_change import ModelEdit
+from p2pfl.script.checks.unsaved_state import check_libraries
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalState, LoopPlace
 from p2pfl.script.local.undo import FiniteState, ScheduleMark
-from p2pfl.script.loop.change_watch import ChangeWatch, ModelEdit
+from p2pfl.script.loop.change_watch import ChangeWatch
 from p2pfl.script.loop.skips import RoundEnd
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
@@ -89,13 +91,8 @@ class ScriptState:
 
     def check_named(self, gate: Gate) -> None:
         """Call it before the first round of a loop with a folder. Raises PolicyError."""
-        library = unseen_library(self.model.module)
-        if library and not self._names_local:
-            gate.stop(
-                "unsaved_state",
-                f"p2pfl cannot find the optimizers of {library}, so a restart would lose their state",
-                "name that state in group.rounds(..., local=[...]), or pass local=[] if none outlives a round",
-            )
+        if not self._names_local:
+            check_libraries(self.model.module, gate)
 
     def check_saved(self, gate: Gate) -> None:
         self._local.check_saved(gate)
@@ -193,13 +190,11 @@ class ScriptState:
         self._edit = None
         if edit is None:
             return
-        cause = f"{edit.name} was changed after the mean, and the global model replaces that change"
         if edit.is_weight:
-            when = "after the loop" if self._has_overlap else "at the top of the next round or after the loop"
-            gate.stop("dropped_change", cause, f"make it {when}, or name its layer in local= in a new run")
+            edit.refuse(gate, has_overlap=self._has_overlap)
         elif not self._has_told_of_buffer:
             self._has_told_of_buffer = True
-            self._emit(Note(f"{cause}; to keep it, make it before round.average()"))
+            self._emit(Note(f"{edit.cause}; to keep it, make it before round.average()"))
 
     def leave(self) -> None:
         """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""

@@ -19,7 +19,7 @@ from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Note, Trouble
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.backend.training_checks import TrainingChecks
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout
@@ -86,7 +86,7 @@ class RoundSkips:
         content = own.lent or own.content
         try:
             await offload(own.layout.numel, _check_finite, own.layout, TreeAddend(content, weight), start.content)
-            is_doubtful = self._checks.check_accident(content, start.content, start.rounds)
+            is_doubtful = self._checks.check_size(content, start.content, start.rounds)
         except (InvalidTree, PolicyError) as error:
             self._count_bad_update(start.rounds, str(error))
             return True

@@ -33,14 +33,14 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import MeanLost, ModelShared
 from p2pfl.group.status.run_notes import finished_note, joined_note
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.script.backend.accidents import MeanShare
 from p2pfl.script.backend.first_weights import FirstTensors
 from p2pfl.script.backend.interface import GlobalModel, RoundMean, StartJudge, require_same_layout
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.backend.training_checks import TrainingChecks
 from p2pfl.script.backend.tree_calls import copy_tree
-from p2pfl.script.backend.update_checks import VarianceCheck
+from p2pfl.script.checks.large_update import MeanShare
+from p2pfl.script.checks.negative_variance import VarianceCheck
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.script.local.unended import RoundStart, StartFile
 from p2pfl.script.peers.first_buffers import FirstBuffers

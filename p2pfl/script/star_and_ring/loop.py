@@ -32,14 +32,14 @@ from p2pfl.group.status.notices import MeanLost
 from p2pfl.group.status.run_notes import finished_note
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.steering import MadeMean
-from p2pfl.script.backend.accidents import MeanShare
 from p2pfl.script.backend.empty_result import LastResult
 from p2pfl.script.backend.first_weights import FirstTensors
 from p2pfl.script.backend.interface import GlobalModel, RoundMean, StartJudge
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.backend.training_checks import TrainingChecks
-from p2pfl.script.backend.update_checks import VarianceCheck
+from p2pfl.script.checks.large_update import MeanShare
+from p2pfl.script.checks.negative_variance import VarianceCheck
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.script.star_and_ring.deferrals import OwnDeferral
 from p2pfl.script.star_and_ring.exits import company_of_exit

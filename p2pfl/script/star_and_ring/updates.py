@@ -12,8 +12,8 @@ import numpy as np
 from p2pfl.errors import JournalError
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.script.backend.interface import require_same_layout
-from p2pfl.script.backend.training_checks import TrainingChecks
 from p2pfl.script.backend.tree_calls import copy_tree
+from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.star_and_ring.means import MeanRecord
 from p2pfl.script.star_and_ring.optimizer_hooks import OptimizerHooks
 from p2pfl.script.star_and_ring.program import CourseProgram

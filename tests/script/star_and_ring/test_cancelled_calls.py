@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.errors import P2pflError
 from p2pfl.script.backend.noise import GroupNoise
-from p2pfl.script.backend.training_checks import TrainingChecks
+from p2pfl.script.checks.training import TrainingChecks
 from tests.script.star_and_ring.users_nodes import OnUsersNodes, new_group, run_sites
 
 pytestmark = pytest.mark.slow

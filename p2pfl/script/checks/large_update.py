@@ -20,10 +20,10 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.modules.trail import Sample
-from p2pfl.privacy.gate import Gate
+from p2pfl.script.checks.interface import Stops
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, named_statistics, values_of
 
-__all__ = ["AccidentCheck", "MeanShare"]
+__all__ = ["LargeUpdateCheck", "MeanShare"]
 
 _ENTRIES = 1 << 14  # of a part's sample; its norm is then right to a few percent, and costs little in a large model
 _DIVERGED = 3  # times the model; a diverged training that ends nearer often recovers
@@ -60,12 +60,12 @@ class _Suspect(NamedTuple):
     change: Sample
 
 
-class AccidentCheck:
+class LargeUpdateCheck:
     """The check of one loop. Other buffers than running statistics may hold anything, and are not judged."""
 
-    def __init__(self, gate: Gate, layout: TreeLayout, buffers: Collection[int], *, is_endless: bool) -> None:
-        self._gate = gate
-        self._may_hold_back = is_endless and not gate.accepts("large_update")
+    def __init__(self, stops: Stops, layout: TreeLayout, buffers: Collection[int], *, is_endless: bool) -> None:
+        self._stops = stops
+        self._may_hold_back = is_endless and not stops.accepts("large_update")
         self._has_held_back = False  # the last update
         self._layout = layout
         running = set(named_statistics(layout))
@@ -94,9 +94,9 @@ class AccidentCheck:
             peak = self._peaks.get(part.name)  # None after a restart, and for a newcomer
             is_jump = len(before) >= _FEWEST if peak is None else _norm(change) > part.limit * peak
             if has_diverged and part is self._parameters and ratio > _DIVERGED:
-                self._gate.stop("large_update", f"{found}, in steps that diverge", _CURE)
+                self._stops.stop("large_update", f"{found}, in steps that diverge", _CURE)
             elif has_scale and is_jump and ratio > part.limit:
-                self._gate.stop("large_update", f"{found}, which would ruin the global model", _CURE)
+                self._stops.stop("large_update", f"{found}, which would ruin the global model", _CURE)
             elif ratio > part.limit:
                 self._suspects.append(_Suspect(part, before, change))
                 is_doubtful |= peak is None or is_jump
@@ -125,7 +125,7 @@ class AccidentCheck:
                     f"this site has changed the {part.name} far more than their size and than the other sites have, "
                     "which has ruined the global model"
                 )
-                self._gate.stop_for_good("large_update", cause, f"{_CURE}, and begin a new run")
+                self._stops.stop_for_good("large_update", cause, f"{_CURE}, and begin a new run")
 
     def _sample(self, content: TreeBytes, part: _Part) -> Sample:
         leaves = [(self._layout.entries(content, at), self._layout.leaves[at].dtype) for at in part.leaves]

@@ -1,0 +1,92 @@
+"""Stops a site that makes a change which no mean will get: after a mean, or of a frozen parameter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from p2pfl.script.checks.interface import Stops
+from p2pfl.sums.trees.layout import TreeLayout, named_statistics
+from p2pfl.system.offload import offload
+from p2pfl.text import joined
+
+if TYPE_CHECKING:
+    from p2pfl.modules.checksums import FrozenChecksums
+
+__all__ = ["WHOLE_MODEL", "FrozenCheck", "ModelEdit", "edit_among"]
+
+WHOLE_MODEL = "the model"  # stands for the name of a tensor, if the tensors themselves are others
+_BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
+
+
+class ModelEdit(NamedTuple):
+    """A change of the model since its last load."""
+
+    name: str
+    is_weight: bool
+    """Otherwise it is a buffer, which a forward pass may have moved, as it does a codebook."""
+
+    @property
+    def cause(self) -> str:
+        return f"{self.name} was changed after the mean, and the global model replaces that change"
+
+    def refuse(self, stops: Stops, *, has_overlap: bool) -> None:
+        """Raises PolicyError."""
+        when = "after the loop" if has_overlap else "at the top of the next round or after the loop"
+        stops.stop("dropped_change", self.cause, f"make it {when}, or name its layer in local= in a new run")
+
+
+def edit_among(
+    changed: list[str], layout: TreeLayout, module: Any, shared: Callable[[], Mapping[str, Any]]
+) -> ModelEdit | None:
+    """The first of the changed tensors that an evaluation does not move. `module` is None for a tree."""
+    running = {layout.leaves[at].name for at in named_statistics(layout)}
+    names = [name for name in changed if name not in running and not _BY_FORWARD.search(name)]
+    if not names:
+        return None
+    weights = names
+    if module is not None and names != [WHOLE_MODEL]:
+        weights = _weights_among(names, module, shared())
+    return ModelEdit((weights or names)[0], is_weight=bool(weights))
+
+
+def _weights_among(names: list[str], module: Any, shared: Mapping[str, Any]) -> list[str]:
+    """Masks count as weights. An embedding with `max_norm` does not, since each lookup rescales its rows."""
+    tables = (each for each in module.modules() if getattr(each, "max_norm", None))
+    rescaled = {id(weight) for table in tables for weight in table.parameters(recurse=False)}
+    weights = set(map(id, module.parameters())) - rescaled
+    return [name for name in names if id(shared[name]) in weights or "mask" in name]
+
+
+class FrozenCheck:
+    """Watches the frozen parameters of one loop."""
+
+    def __init__(self, stops: Stops, frozen: Callable[[], dict[str, Any]], followers: Collection[str]) -> None:
+        """`frozen` and `followers`: see `SharedModel`. It blocks."""
+        self._stops = stops
+        self._frozen = frozen
+        self._followers = followers
+        self._checksums: FrozenChecksums | None = None
+        first = frozen()
+        self._numel = sum(tensor.numel() for tensor in first.values())
+        if first:
+            from p2pfl.modules.checksums import FrozenChecksums  # noqa: PLC0415 - needs torch
+
+            self._checksums = FrozenChecksums(first)
+
+    async def check(self) -> None:
+        """Call it before an update leaves. Raises PolicyError."""
+        if self._checksums is None:
+            return
+        frozen = self._frozen()
+        changed = await offload(self._numel, self._checksums.changed, frozen)
+        # The mean raises for one that was unfrozen. A run that has begun without a follower must still resume.
+        names = [name for name in changed if not (frozen[name].requires_grad or name in self._followers)]
+        if names:
+            self._stops.stop(
+                "dropped_change",
+                f"the training has changed {joined(names, most=3)}, which was frozen when the loop began, and is not "
+                "shared",
+                "in a new run, freeze it only within the loop, or name its layer in local",
+            )

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.group.calls.round_calls import calling_line
+from p2pfl.group.calls.round_calls import SourceLine, calling_line
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.launched import Launched
@@ -257,8 +257,13 @@ class Group:
         """
         return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    async def average[TreeT](self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
+    async def average[TreeT](
+        self, tree: TreeT, weight: float | None = None, *, name: str = "", bits: int = 32
+    ) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers in or beside arrays are rounded.
+
+        `weight`: the number of rows behind the value. A masked mean of at most 1,024 numbers with a float needs it,
+        since only a ratio's own denominator as the weight hides its counts. For other calls, the default is 1.
 
         With `weight=0`, this member adds nothing, which under masks needs `may_be_left_out`. `name` tells calls with
         pytrees of the same shapes apart. If this member has missed the step, it gets a result of this same call without
@@ -273,7 +278,7 @@ class Group:
         is made again by the same members; it raises SumLost if one of them is left out. Do not pass the same values
         again then: the difference between two sums could show one member's.
         """
-        return await self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
+        return await self._call(_mean_call(tree, weight, name, calling_line(), bits))
 
     async def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         """The sum over the members that take part in this step. Integers are exact. See `average`."""
@@ -288,7 +293,8 @@ class Group:
         weight = checked_weight(asked.weight)
         name = checked_name("name", asked.name)
         bits = entry.checked_bits(asked.bits)
-        return await entry.call(asked._replace(weight=weight, name=name, bits=bits))
+        lacks_weight = asked.lacks_weight and entry.needs_weights
+        return await entry.call(asked._replace(weight=weight, name=name, bits=bits, lacks_weight=lacks_weight))
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
@@ -467,6 +473,12 @@ class Group:
         return f"<Group of {len(self.members)} members at step {self.step}>"
 
 
+def _mean_call[TreeT](tree: TreeT, weight: float | None, name: str, line: SourceLine, bits: int) -> TreeCall[TreeT]:
+    if weight is None:
+        return TreeCall("average", tree, 1, name, line, bits, lacks_weight=True)
+    return TreeCall("average", tree, weight, name, line, bits)
+
+
 def _checked_sites(sites: int | None) -> int:
     is_valid = sites is None or (isinstance(sites, int) and sites >= 1)
     require(is_valid, f"sites is {sites!r:.100}; give the number of sites that train, and their addresses in peers")
@@ -539,8 +551,8 @@ class BlockingGroup:
     def start_from[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         return self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    def average[TreeT](self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
-        return self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
+    def average[TreeT](self, tree: TreeT, weight: float | None = None, *, name: str = "", bits: int = 32) -> TreeT:
+        return self._call(_mean_call(tree, weight, name, calling_line(), bits))
 
     def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         return self._call(TreeCall("sum", tree, 1, name, calling_line()))

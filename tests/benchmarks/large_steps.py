@@ -90,7 +90,7 @@ async def _joining_and_step(members: int, numbers: int, start_seconds: float) ->
         await everybody.wait()
         await group.sum({"members": 1})
         await read_when_quiet()
-        mean = await group.average({"w": np.full(numbers, number, np.float32)})
+        mean = await group.average({"w": np.full(numbers, number, np.float32)}, weight=1)
         assert len(group.contributors) == members, "an update is missing"
         assert np.allclose(mean["w"], (members - 1) / 2, atol=0.01), "the mean is wrong"
         await read_when_quiet()

@@ -11,7 +11,7 @@ gloo gets all tensors as one buffer, and has no 8 bits. hivemind's bytes are cou
 bits need numpy below 2.4. On a busy day, all programs take up to twice as long on a shared host, so compare only the
 times of one run.
 
-No single step takes over a tenth of a large mean. One number pays for the checks of differing calls and of ratios.
+No single step takes over a tenth of a large mean.
 """
 
 from __future__ import annotations

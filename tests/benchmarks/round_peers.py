@@ -234,7 +234,7 @@ async def _average(options: argparse.Namespace) -> None:
         await asyncio.to_thread(model.load_state_dict, await group.start_from(model.state_dict()))
         while group.step < options.rounds:
             await asyncio.to_thread(_train, steps)
-            await asyncio.to_thread(model.load_state_dict, await group.average(model.state_dict()))
+            await asyncio.to_thread(model.load_state_dict, await group.average(model.state_dict(), weight=1))
             await asyncio.to_thread(METER.mark)
     steps.check(32)
 

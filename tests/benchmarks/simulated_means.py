@@ -110,7 +110,7 @@ def number(options: argparse.Namespace) -> dict[str, float]:
 
     async def script(group: Any, seat: int) -> None:
         for step in range(_MEANS):
-            mean = await group.average(step + seat / 10)
+            mean = await group.average(step + seat / 10, weight=1)
             assert abs(mean - step - (MEMBERS - 1) / 20) < 1e-6, f"mean {step} is {mean}"
             simulation.end_round(seat)
 

@@ -148,7 +148,7 @@ class GroupMembers(Federation):
         while group.step < self.rounds:
             await asyncio.sleep(_TRAINING_SECONDS)
             with suppress(SumLost):
-                model = await group.average(model + number + 1)
+                model = await group.average(model + number + 1, weight=1)
                 self.note_end(group.step, len(group.contributors))
         return model.tobytes()
 

@@ -47,7 +47,7 @@ for fold in range(1, 6):
             reach(f"round {round.number} of fold {fold}")
             round.average()
         reach(f"the score of fold {fold}")
-        scores.append(group.average(float(model["w"][0]), name="score"))
+        scores.append(group.average(float(model["w"][0]), weight=1, name="score"))
     reach(f"the rest of fold {fold}")
 print("scores:", *(f"{score:.2f}" for score in scores))
 """

@@ -61,12 +61,12 @@ async def main(number, hosts):
     async with p2pfl.Group(**place, masked=MASKED, may_be_left_out=number == 3) as group:
         tree = await group.start_from({"w": (np.arange(ENTRIES) % 7).astype(np.float32)})
         if number < 3:
-            tree = await group.average({"w": tree["w"] + number})
+            tree = await group.average({"w": tree["w"] + number}, weight=1)
             print(group.step, flush=True)
             while len(group.members) < 4:
                 await asyncio.sleep(0.1)
         while len(group.contributors) < 4:
-            tree = await group.average({"w": tree["w"] + 1})
+            tree = await group.average({"w": tree["w"] + 1}, weight=1)
         error = np.abs(tree["w"] - np.arange(ENTRIES) % 7 - group.step).max()
         print(json.dumps([hashlib.sha256(tree["w"]).hexdigest(), float(error)]), flush=True)
 

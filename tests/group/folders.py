@@ -21,7 +21,7 @@ def counting(count, size=3, *, has_metric=False, seconds=0, after_round=lambda n
             model["w"] += 1
             await round.average()
             if has_metric:
-                await group.average(1.0)
+                await group.average(1.0, weight=1)
             after_round(number, round.number + 1)
         return round_of(model["w"])
 

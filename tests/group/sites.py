@@ -89,5 +89,5 @@ class Sites:
     async def _bare(self, group, number):
         await group.start_from(0 * self._units[number])
         while group.step < self.count and await self._work(number, group.step):
-            mean = await group.average(self._units[number])
+            mean = await group.average(self._units[number], weight=1)
             self._note(group.step - 1, mean)

@@ -308,13 +308,13 @@ async def test_a_consenting_site_that_refuses_an_absence_holds_up_nobody_and_is_
 @pytest.mark.parametrize("consents", [False, True])
 async def test_the_weight_0_needs_consent(consents):
     async def program(group, number):
-        await group.average(1.0)
+        await group.average(1.0, weight=1)
         try:
             return await group.average(float(number), weight=float(number != 3))
         except PolicyError as error:
             assert "may_be_left_out" in str(error)
             await asyncio.sleep(30)
-            return await group.average(7.0)
+            return await group.average(7.0, weight=1)
 
     hosts = Hosts(4)
     for number in ALL:

@@ -21,6 +21,6 @@ async def test_a_short_vector_has_few_adders_in_a_large_group(size, adders, monk
 
     monkeypatch.setattr(Slicing, "plan", keep)
     monkeypatch.setattr(slicing, "SLICED_FROM", 1)
-    means = await Hosts(10).run(lambda group, number: group.average(np.full(size, number, np.float32)))
+    means = await Hosts(10).run(lambda group, number: group.average(np.full(size, number, np.float32), weight=1))
     assert all((mean == 4.5).all() for mean in means)
     assert [len(each.sums) for each in plans] == [adders]

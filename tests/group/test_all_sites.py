@@ -84,7 +84,7 @@ async def test_an_unlisted_member_is_in_no_sum():
 
 async def test_a_consenting_site_cannot_sit_out():
     async def program(group, number):
-        await group.average(1.0)
+        await group.average(1.0, weight=1)
         await group.average(1.0, weight=float(number != 4))
 
     hosts = Hosts(5)

@@ -45,7 +45,7 @@ async def step_with_cut(sent, seconds, ranks):
             ranked = sorted(range(4), key=lambda each: each != hosts.leader)
             ends = (hosts.nodes[ranked[rank]].id for rank in ranks)
             asyncio.get_running_loop().call_later(seconds, hosts.network.cut, *ends)
-        await group.average(np.random.default_rng(number).standard_normal(50_000, np.float32))
+        await group.average(np.random.default_rng(number).standard_normal(50_000, np.float32), weight=1)
         await together.wait()
         return len(group.contributors)
 
@@ -120,13 +120,13 @@ async def test_the_next_connection_continues_a_transfer():
         node.announce_pauses()
         nodes.append(node)
         async with node, Group(node, peers=hosts) as group:
-            await group.average(1.0, name="all are here")
+            await group.average(1.0, weight=1, name="all are here")
             first = random.standard_normal(part // 4, np.float32)
             await with_cut(number, 0.9 * part, 2 * part, lambda: group.start_from(first))
             model = await group.start_from(np.zeros(3 * part // 4, np.float32), name="model")
             for after in (0.9, 1.9):
                 change = random.standard_normal(len(model), np.float32)
-                await with_cut(number, after * part, 12 * part, partial(group.average, change, name="model"))
+                await with_cut(number, after * part, 12 * part, partial(group.average, change, 1, name="model"))
                 assert len(group.contributors) == 3
 
     async with AsyncExitStack() as stack, asyncio.timeout(60):

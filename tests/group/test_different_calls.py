@@ -21,15 +21,15 @@ LOSS, ACCURACY, NAMED = (2.0, ""), (0.5, ""), (0.5, "accuracy")
 @pytest.mark.parametrize("masked", [True, False])
 async def test_single_numbers_are_pooled_whatever_their_types(masked):
     async def pool(group, number):
-        assert await group.average([0, 0.5, 0.5, 0.5][number]) == 0.375
-        assert await group.average(int(number == 0)) == 0.25
+        assert await group.average([0, 0.5, 0.5, 0.5][number], weight=1) == 0.375
+        assert await group.average(int(number == 0), weight=1) == 0.25
         assert await group.sum([0, 0, 1, 0.5][number]) == group.latest == 1.5
         assert await group.sum(2**60 + number) == 2**62 + 6
-        assert repr(await group.average(2 * number)) == "3"
+        assert repr(await group.average(2 * number, weight=1)) == "3"
         own = HALF if number else 0.0
-        assert repr(await group.average(own)) == repr(type(own)(0.375))
-        assert (await group.average({"w": np.ones(2), "step": number}))["step"] in (1, 2)
-        assert (await group.average({"w": np.ones(2), "loss": number and 0.5}))["loss"] == 0.375
+        assert repr(await group.average(own, weight=1)) == repr(type(own)(0.375))
+        assert (await group.average({"w": np.ones(2), "step": number}, weight=1))["step"] in (1, 2)
+        assert (await group.average({"w": np.ones(2), "loss": number and 0.5}, weight=1))["loss"] == 0.375
 
     async def script(group, number):
         await pool(group, number)
@@ -50,14 +50,18 @@ async def test_a_late_member_with_a_plain_zero_gets_the_others_result():
             is_late = (number, each.number) == (3, 2)
             await asyncio.sleep(5 + 70 * is_late)
             await each.average()
-            assert await group.average(0 if is_late else HALF) == 0.5
+            assert await group.average(0 if is_late else HALF, weight=1) == 0.5
 
     assert await Hosts(4).run(script) == [None] * 4
 
 
 async def test_a_restart_finds_the_results_from_before_the_loop(tmp_path, monkeypatch):
     async def script(group, number):
-        found = [await group.average(4 * number), await group.average(0.5), await group.sum(number and 0.5)]
+        found = [
+            await group.average(4 * number, weight=1),
+            await group.average(0.5, weight=1),
+            await group.sum(number and 0.5),
+        ]
         async for each in group.rounds(np.zeros(2), 1):
             await each.average()
         return found
@@ -93,10 +97,10 @@ async def test_without_masks_a_further_call_raises_too(count, overlap):
     async def script(group, number):
         async for each in group.rounds({"w": np.zeros(16)}, 3, overlap=overlap):
             await each.average()
-            await group.average(2.0)
+            await group.average(2.0, weight=1)
             if number == 0:
                 with pytest.raises(P2pflError, match="same calls"):
-                    await group.average(0.5)
+                    await group.average(0.5, weight=1)
         await group.sum(1)
 
     assert await Hosts(count, masked=False).run(script) == [None] * count
@@ -108,7 +112,7 @@ async def test_a_site_that_has_left_out_one_of_a_list_of_metrics_raises_in_the_n
         async for each in group.rounds(np.zeros(2), 3):
             await each.average()
             for metric in [2.0] if number == 1 else [2.0, 0.5]:
-                assert await group.average(metric) == metric
+                assert await group.average(metric, weight=1) == metric
 
     outcomes = await Hosts(5).run(script)
     assert isinstance(outcomes.pop(1), InvalidTree) and outcomes == [None] * 4
@@ -120,7 +124,7 @@ async def test_a_site_may_skip_all_calls_of_a_round():
         async for each in group.rounds(np.zeros(2), 3):
             await each.average()
             if (number, each.number) != (1, 0):
-                assert await group.average(2.0) == 2
+                assert await group.average(2.0, weight=1) == 2
 
     assert await Hosts(4).run(script) == [None] * 4
 
@@ -130,15 +134,15 @@ async def test_the_others_wait_for_a_site_with_swapped_calls_until_it_is_mended(
         loss, accuracy, pooled = 2.0, 0.5, []
         async for each in group.rounds(np.zeros(2), 2):
             await each.average()
-            pooled.append((await group.average(loss), await group.average(accuracy)))
+            pooled.append((await group.average(loss, weight=1), await group.average(accuracy, weight=1)))
         return pooled
 
     async def swapped(group, number):
         loss, accuracy = 2.0, 0.5
         async for each in group.rounds(np.zeros(2), 2):
             await each.average()
-            await group.average(accuracy)
-            await group.average(loss)
+            await group.average(accuracy, weight=1)
+            await group.average(loss, weight=1)
 
     hosts = Hosts(4, tmp_path)
     for number in range(3):

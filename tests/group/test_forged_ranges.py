@@ -132,7 +132,7 @@ async def test_a_death_costs_another_attempt_only_if_a_tensor_is_equal_everywher
             await hosts.kill((hosts.leader + 1) % 4)
 
     before_masking(monkeypatch, kill)
-    ends = await hosts.run(lambda group, number: group.average(VALUES[0 if is_equal else number]))
+    ends = await hosts.run(lambda group, number: group.average(VALUES[0 if is_equal else number], weight=1))
     assert attempts == ([4, 3] if is_equal else [4])
     assert np.allclose(ends, VALUES[0] if is_equal else VALUES[list(hosts.tasks)].mean(axis=0), atol=1e-5)
 
@@ -146,7 +146,7 @@ async def test_the_next_leader_finishes_a_sum_with_an_equal_tensor(way, monkeypa
 
     once(monkeypatch, StepMaker, "_outcome", hang)
     for number in range(4):
-        hosts.start(number, lambda group, n: group.average([VALUES[0], VALUES[n]]))
+        hosts.start(number, lambda group, n: group.average([VALUES[0], VALUES[n]], weight=1))
     await is_revealed.wait()
     await hosts.kill(hosts.leader)
     assert np.allclose(await hosts.outcomes(), [VALUES[0], VALUES[:4].mean(axis=0)], atol=1e-5)

@@ -56,7 +56,7 @@ class Fork:
             trained = model["w"][0]
             await each.average()
             assert not each.counted or model["w"][0] == pytest.approx(trained)
-            pooled = await group.average(float(model["w"][0]), name="w")
+            pooled = await group.average(float(model["w"][0]), weight=1, name="w")
             assert not group.counted or pooled == pytest.approx(model["w"][0])
             self.rounds = each.number + 1
         return round(model["w"][0])

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 async def test_one_two_and_three_give_two():
     async def program(group, number):
-        return await group.average(number + 1.0), await group.sum(number + 1), group.step
+        return await group.average(number + 1.0, weight=1), await group.sum(number + 1), group.step
 
     hosts = Hosts(3)
     assert await hosts.run(program) == [(2.0, 6, 2)] * 3
@@ -79,7 +79,7 @@ def test_a_seed_decides_all_that_is_sent():
     def packets(seed):
         sent = []
         hosts = Hosts(3, seed=seed, watch=lambda _, packet: sent.append((packet.head, *map(bytes, packet.buffers))))
-        run_virtual(hosts.run(lambda group, number: group.average(number / 7)))
+        run_virtual(hosts.run(lambda group, number: group.average(number / 7, weight=1)))
         return sent
 
     assert packets(1) == packets(1) != packets(2)
@@ -114,10 +114,10 @@ async def test_a_bad_tree_fails_only_its_own_member(bad, named, odd):
     async def program(group, number):
         if number == odd:
             with pytest.raises(InvalidTree, match=named):
-                await group.average(bad)
+                await group.average(bad, weight=1)
             await asyncio.sleep(100)
             return None
-        mean = await group.average({"head": {"w": np.full(2, 2.0)}})
+        mean = await group.average({"head": {"w": np.full(2, 2.0)}}, weight=1)
         return mean["head"]["w"].tolist(), len(group.contributors), asyncio.get_running_loop().time() < began + 50
 
     began = asyncio.get_running_loop().time()
@@ -127,7 +127,7 @@ async def test_a_bad_tree_fails_only_its_own_member(bad, named, odd):
 @consenting
 async def test_a_member_that_adds_while_the_others_average_is_told():
     async def program(group, number):
-        return await (group.sum(1.0) if number == 2 else group.average(1.0))
+        return await (group.sum(1.0) if number == 2 else group.average(1.0, weight=1))
 
     outcomes = await Hosts(4).run(program)
     assert "calls sum, and the others call average" in str(outcomes.pop(2))
@@ -151,11 +151,11 @@ async def test_a_cancelled_call_leaves_the_group_usable():
 async def test_a_call_can_run_beside_the_training():
     async def program(group, number):
         model = np.full(3, float(number))
-        averaging = asyncio.create_task(group.average(model))
+        averaging = asyncio.create_task(group.average(model, weight=1))
         await asyncio.sleep(0)
         model += 100
         with pytest.raises(UserError, match="another call"):
-            await group.average(model)
+            await group.average(model, weight=1)
         return (await averaging).tolist()
 
     assert await Hosts(3).run(program) == [[1.0] * 3] * 3

@@ -374,10 +374,10 @@ async def test_a_sum_is_lost_if_too_few_of_its_members_live_to_check_its_result(
         await asyncio.sleep(10)
         if number == 0:
             with pytest.raises(TooFewMembers):  # the call waits to be made again
-                await group.average(1.0)
+                await group.average(1.0, weight=1)
             assert (group._entry.member.state.step, group._entry.member.state.losses) == (1, 1)
         elif number < 3:
-            await group.average(1.0)
+            await group.average(1.0, weight=1)
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(10):

@@ -38,7 +38,7 @@ def counting(steps, seen=None):
         while group.step < steps:
             await asyncio.sleep(1 + number / 10)
             with suppress(SumLost):
-                model = await group.average({"w": model["w"] + 1})
+                model = await group.average({"w": model["w"] + 1}, weight=1)
             if seen is not None:
                 seen.append((number, group.step, len(group.contributors)))
         return model["w"].tolist()
@@ -71,7 +71,7 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
 
 async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
     async def late(group, number):
-        model = await group.average({"w": np.full(3, 1e6)})
+        model = await group.average({"w": np.full(3, 1e6)}, weight=1)
         assert group.step >= 5 and group.node.id not in group.contributors
         return model["w"][0] == group.step
 
@@ -92,7 +92,7 @@ async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_
         count = 0
         while group.step < 18:
             await asyncio.sleep(1)
-            model = await group.average(model + 1)
+            model = await group.average(model + 1, weight=1)
             await asyncio.sleep(1)
             count = await group.sum(1)
         return model.tolist(), count
@@ -113,7 +113,7 @@ async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
         examples = await group.sum({"examples": 10})
         while group.step < 15:
             await asyncio.sleep(1)
-            model = await group.average(model + 1)
+            model = await group.average(model + 1, weight=1)
         return model.tolist(), examples, await group.sum({"sites": 1})
 
     hosts = Hosts(3)
@@ -130,9 +130,9 @@ async def test_a_member_that_has_missed_the_last_two_steps_needs_nobody_for_them
         await group.start_from(0.0)
         if number == 3:
             with pytest.raises(InvalidTree):
-                await group.average(math.nan)
+                await group.average(math.nan, weight=1)
             await asyncio.sleep(100)
-        return await group.average(1.0), await group.sum(1), group.step
+        return await group.average(1.0, weight=1), await group.sum(1), group.step
 
     assert await Hosts(4).run(program) == [(1.0, 3, 2)] * 4
 
@@ -346,7 +346,7 @@ async def test_a_program_whose_means_have_another_type_than_its_start_resumes(tm
     async def program(group, number):
         model = await group.start_from(np.zeros(2))
         while group.step < 3:
-            model = await group.average(np.float32(model + 1))
+            model = await group.average(np.float32(model + 1), weight=1)
         return model.tolist()
 
     hosts = Hosts(3, tmp_path)
@@ -383,7 +383,7 @@ async def test_nobody_waits_for_a_listed_host_that_has_left_with_a_bad_start(bad
 async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
     async def program(group, number):
         if group.node.seat == 0:
-            return await group.average(np.nan) if fails else None
+            return await group.average(np.nan, weight=1) if fails else None
         return await group.sum(1)
 
     outcomes = await Hosts(4, latency=0.02).run(program)
@@ -402,7 +402,7 @@ async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp
         while not is_over:
             await asyncio.sleep(rng.choice([0, 0.001, 0.5]))
             with suppress(SumLost):
-                mean = await group.average(np.eye(5)[number])
+                mean = await group.average(np.eye(5)[number], weight=1)
                 found = mean.tobytes(), group.contributors
                 assert results.setdefault(group.step, found) == found
                 assert np.count_nonzero(mean) == len(group.contributors) >= 3

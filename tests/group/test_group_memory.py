@@ -41,7 +41,7 @@ async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result
         await group.start_from(np.zeros(WEIGHTS, np.float32))
         tracemalloc.start()
         for step in range(2):
-            await group.average(np.full(WEIGHTS, step + number, np.float32))
+            await group.average(np.full(WEIGHTS, step + number, np.float32), weight=1)
         await asyncio.sleep(1)
         snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, drg.__file__)])  # a constant
         large = [trace.size for trace in snapshot.traces if trace.size > WEIGHTS // 2]
@@ -77,7 +77,7 @@ async def test_the_copy_of_a_tree_is_gone_before_the_result_is_made(monkeypatch)
 
     monkeypatch.setattr(FlatTree, "of", watched_copy)
     monkeypatch.setattr(FlatTree, "separated", watched_result)
-    assert await Hosts(MEMBERS).run(lambda group, number: group.average(1.0)) == [1.0] * MEMBERS
+    assert await Hosts(MEMBERS).run(lambda group, number: group.average(1.0, weight=1)) == [1.0] * MEMBERS
     assert len(copies) == MEMBERS and set(alive) == {False}
 
 

@@ -41,13 +41,13 @@ def training(count=3, **options):
         await group.sum(1, name="rows")
         async for round in group.rounds({"w": np.zeros(2)}, count, **options):
             await asyncio.sleep(2)
-            await group.average({"before": float(round.number)})
+            await group.average({"before": float(round.number)}, weight=1)
             await asyncio.sleep(2)
             round.state["w"] += 1
             await round.average()
             await asyncio.sleep(2)
-            await group.average({"loss": 10.0 * (round.number + 1)})
-        await group.average({"loss": -1.0})
+            await group.average({"loss": 10.0 * (round.number + 1)}, weight=1)
+        await group.average({"loss": -1.0}, weight=1)
         return group.history
 
     return program
@@ -74,14 +74,16 @@ async def test_numbers_are_named_by_key_name_and_order_and_a_model_has_none():
         await group.start_from({"first": 1.0})
         for _ in range(2):
             async for round in group.rounds({"scalar": 0.0}, 1):
-                await group.average(1.0)
-                await group.average({"loss": np.float16(2), "by": {"a": np.ones((1, 1))}, "round.average": 7.0})
+                await group.average(1.0, weight=1)
+                await group.average(
+                    {"loss": np.float16(2), "by": {"a": np.ones((1, 1))}, "round.average": 7.0}, weight=1
+                )
                 await round.average(weight=number)
                 await group.sum(2**55 + 1)
-                await group.average({"loss": 3.0, "model": model, "matrix": np.eye(2)})
-                await group.average((4.0, 5.0), name="pair")
-                await group.average({"loss": 6.0}, name="test")
-                await group.average([0.0] * 129)
+                await group.average({"loss": 3.0, "model": model, "matrix": np.eye(2)}, weight=1)
+                await group.average((4.0, 5.0), weight=1, name="pair")
+                await group.average({"loss": 6.0}, weight=1, name="test")
+                await group.average([0.0] * 129, weight=1)
         return group.history
 
     hosts = Hosts(4)

@@ -146,7 +146,7 @@ async def test_a_host_that_has_left_is_not_waited_for():
         await asyncio.sleep(10)
         if number == 2:
             return 2
-        return await group.average(1.5 * number)
+        return await group.average(1.5 * number, weight=1)
 
     hosts = Hosts(3)
     start_with_an_unlisted_member(hosts, program, peers=hosts.addresses)
@@ -202,7 +202,7 @@ async def test_a_listed_host_that_answers_never_counts_as_lost(reason):
             await group.average(1.0, weight=float(number != 2))
         elif reason == "stays out":
             with pytest.raises(InvalidTree):
-                await group.average(float("nan"))
+                await group.average(float("nan"), weight=1)
         await asyncio.Future()
 
     async def without_a_seat():

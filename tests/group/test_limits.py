@@ -69,7 +69,9 @@ async def test_a_member_with_minus_infinity_of_its_own_is_left_out(masked, shape
     async def program(group, number):
         if is_started:
             await group.start_from({"w": np.zeros(shape, np.float32)})
-        mean = await group.average({"w": np.full(shape, -math.inf if number == diverged else number, np.float32)})
+        mean = await group.average(
+            {"w": np.full(shape, -math.inf if number == diverged else number, np.float32)}, weight=1
+        )
         return mean["w"].mean()
 
     outcomes = await Hosts(4, masked=masked).run(program)

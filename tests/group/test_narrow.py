@@ -50,8 +50,8 @@ def test_four_members_send_one_and_a_half_times_the_bits(bits, most_sent, most_e
 
 def test_a_first_mean_is_wide_and_later_ones_are_narrow():
     async def program(group, number):
-        first = await group.average(change_of(number), bits=8)
-        return first, await group.average(first + change_of(10 + number), bits=8) - first
+        first = await group.average(change_of(number), weight=1, bits=8)
+        return first, await group.average(first + change_of(10 + number), weight=1, bits=8) - first
 
     first, second = run_virtual(Hosts(3).run(program))[0]
     assert error_of(first, np.mean([change_of(number) for number in range(3)], axis=0)) < 1e-6
@@ -84,7 +84,9 @@ def test_running_statistics_of_a_tree_stay_wide():
     async def program(group, number):
         start = {"batch_stats": {"var": np.ones((64, 64), np.float32)}}
         await group.start_from(start)
-        return await group.average({"batch_stats": {"var": change_of(number, 4096).reshape(64, 64) ** 2}}, bits=4)
+        return await group.average(
+            {"batch_stats": {"var": change_of(number, 4096).reshape(64, 64) ** 2}}, weight=1, bits=4
+        )
 
     found = run_virtual(Hosts(3).run(program))[0]["batch_stats"]["var"]
     assert found.ravel() == pytest.approx(np.mean([change_of(n, 4096) ** 2 for n in range(3)], axis=0), abs=1e-6)
@@ -96,7 +98,7 @@ def test_other_bits_are_refused(bits):
         with pytest.raises(ConfigError, match=r"bits is .*32, 16"):
             group.rounds(np.zeros(3), 1, bits=bits)
         with pytest.raises(ConfigError, match=r"bits is .*32, 16"):
-            await group.average(1.0, bits=bits)
+            await group.average(1.0, weight=1, bits=bits)
         return await group.sum(1)
 
     assert run_virtual(Hosts(3).run(program)) == [3, 3, 3]
@@ -119,9 +121,9 @@ def test_too_few_bits_are_refused_with_the_least_that_works():
         model = await group.start_from(np.zeros((64, 64), np.float32))
         await asyncio.sleep(20)
         with pytest.raises(ConfigError, match=r"bits is 4.* 9 members.* at least 5"):
-            await group.average(model + 1, bits=4)
+            await group.average(model + 1, weight=1, bits=4)
         await asyncio.sleep(20)
-        return (await group.average(model + 1, bits=5)).mean()
+        return (await group.average(model + 1, weight=1, bits=5)).mean()
 
     async def run():
         for number in range(9):
@@ -155,7 +157,7 @@ def test_a_member_with_other_bits_is_told_so_and_the_others_go_on(has_rounds):
         bits = 16 if number == 3 else 8
         model = np.zeros((64, 64), np.float32)
         if not has_rounds:
-            return (await group.average(await group.start_from(model) + 1, bits=bits)).mean()
+            return (await group.average(await group.start_from(model) + 1, weight=1, bits=bits)).mean()
         async for round in group.rounds(model, 1, bits=bits):
             model += 1
             await round.average()

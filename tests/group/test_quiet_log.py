@@ -120,7 +120,7 @@ async def test_deaths_and_returns_during_a_sum_print_only_what_it_lacks_and_reve
     async def program(group, number):
         group.node.observe(QuietLog(group.node, hosts.addresses, lambda: True))
         while True:
-            await group.average(1.0)
+            await group.average(1.0, weight=1)
 
     hosts = Hosts(4, tmp_path, latency=0.05)
     for number in range(4):

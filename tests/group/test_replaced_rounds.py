@@ -34,7 +34,7 @@ class Restore:
             await asyncio.sleep(10)
             model["w"] += self.gain
             await each.average()
-            await group.average(round_of(model["w"]), name="w")
+            await group.average(round_of(model["w"]), weight=1, name="w")
             self.rounds = each.number + 1
         return {each["round"]: round(each["value"]) for each in group.history if each["name"] == "w"}
 

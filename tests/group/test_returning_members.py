@@ -50,7 +50,7 @@ async def test_with_patience_a_restart_costs_a_script_of_bare_calls_no_step(kill
             await asyncio.sleep(5)
             await group.sum(1)
             await asyncio.sleep(5)
-            means = await group.average(means + 1)
+            means = await group.average(means + 1, weight=1)
 
     hosts = Hosts(4, tmp_path, patience=math.inf)
     start_all(hosts, program)
@@ -103,7 +103,7 @@ async def test_a_member_that_has_cancelled_a_call_and_made_the_next_is_not_calle
             with suppress(TimeoutError):
                 async with asyncio.timeout(1 if (number, round) == (3, 1) else None):
                     await group.sum(1)
-            await group.average(1.0)
+            await group.average(1.0, weight=1)
 
     hosts = Hosts(4)
     await hosts.run(program)

@@ -29,7 +29,7 @@ class Pooling:
         return {"names": str(value), "one name": "metric"}.get(self.style, "")
 
     async def pooled(self, group, value):
-        return await group.average(value, name=self.name(value))
+        return await group.average(value, weight=1, name=self.name(value))
 
     async def __call__(self, group, number):
         is_direct = self.style == "lines"
@@ -40,12 +40,12 @@ class Pooling:
             await each.average()
             try:
                 if each.number == self.evaluated:
-                    accuracy = await (group.average(ACCURACY) if is_direct else self.pooled(group, ACCURACY))
+                    accuracy = await (group.average(ACCURACY, weight=1) if is_direct else self.pooled(group, ACCURACY))
                     assert accuracy == ACCURACY
             except (SumLost, TooFewMembers) as error:
                 self.note(ACCURACY, error)
             try:
-                loss = await (group.average(LOSS) if is_direct else self.pooled(group, LOSS))
+                loss = await (group.average(LOSS, weight=1) if is_direct else self.pooled(group, LOSS))
                 assert loss == LOSS
             except SumLost as error:
                 self.note(LOSS, error)

@@ -25,7 +25,7 @@ async def test_the_third_round_is_round_3_everywhere(boards, tmp_path):  # noqa:
                 shown.append(boards[0].status().round)
             round.state["w"] += 1
             await round.average()
-            await group.average({"loss": float(is_third)})
+            await group.average({"loss": float(is_third)}, weight=1)
 
     hosts = Hosts(3, tmp_path, masked=False)
     assert await hosts.run(program) == [None] * 3

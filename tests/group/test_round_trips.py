@@ -73,7 +73,7 @@ async def test_a_call_with_a_number_is_reported_once(monkeypatch):
 
     async def program(group, number):
         for step in range(3):
-            await group.average(step + number / 10)
+            await group.average(step + number / 10, weight=1)
 
     await Hosts(4, latency=LATENCY).run(program)
     of_calls = [ticket for ticket in tickets if ticket]

@@ -22,7 +22,7 @@ def counting(steps, by=1.0, size=2, linger=lambda number: 0):
         model = await group.start_from({"w": np.zeros(size)})
         while group.step < steps:
             await asyncio.sleep(1)
-            model = await group.average({"w": model["w"] + by})
+            model = await group.average({"w": model["w"] + by}, weight=1)
         await asyncio.sleep(linger(number))
         return model["w"][0]
 
@@ -40,7 +40,7 @@ async def at_step(hosts, step):
 async def test_a_changed_model_is_refused_by_the_folder_of_its_run(has_start, tmp_path):
     hosts = Hosts(3, tmp_path)
     await hosts.run(counting(2))
-    changed = counting(2, size=3) if has_start else lambda group, number: group.average({"w": np.zeros(3)})
+    changed = counting(2, size=3) if has_start else lambda group, number: group.average({"w": np.zeros(3)}, weight=1)
     for number, error in enumerate(await hosts.run(changed)):
         assert isinstance(error, InvalidTree)
         assert all(part in str(error) for part in (str(tmp_path / str(number)), "w is f64[3] here", "run="))
@@ -52,7 +52,7 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
         for fold in (0.0, 100.0):
             starts.append(model := await group.start_from(fold))
             for _ in range(3):
-                model = await group.average(model + 1)
+                model = await group.average(model + 1, weight=1)
         await asyncio.sleep(100)
         return starts, model
 
@@ -74,8 +74,8 @@ async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
         first, second = 1.0, 100.0
         while group.step < delay + 8:
             await asyncio.sleep(2)
-            first = await group.average(first, name=names[0])
-            second = await group.average(second, name=names[1])
+            first = await group.average(first, weight=1, name=names[0])
+            second = await group.average(second, weight=1, name=names[1])
         return first, second, len(group.contributors)
 
     hosts = Hosts(3, may_be_left_out=True)
@@ -99,11 +99,11 @@ async def test_a_loop_of_a_mean_and_metrics_outlives_restarts_and_gets_no_old_me
         model = await group.start_from(np.zeros(2))
         while model[0] < 4:
             await asyncio.sleep(5)
-            model = await group.average(model + 1)
+            model = await group.average(model + 1, weight=1)
             await asyncio.sleep(5)
             assert await group.sum(model[0]) == model[0] * len(group.contributors)
             await asyncio.sleep(5)
-            assert await group.average(model[0]) == model[0]
+            assert await group.average(model[0], weight=1) == model[0]
         return model[0]
 
     hosts = Hosts(count, tmp_path)
@@ -136,7 +136,7 @@ async def test_step_and_contributors_belong_to_the_result_that_a_latecomer_gets(
 async def test_members_that_a_cancelled_call_has_split_come_together_again():
     async def program(group, number):
         for turn in range(3):
-            await group.average(1.0)
+            await group.average(1.0, weight=1)
             if (number, turn) != (0, 1):
                 await group.sum(1)
             if group.step == 4:
@@ -151,7 +151,7 @@ async def test_a_member_is_led_to_the_others_if_they_have_skipped_a_call():
     async def program(group, number):
         while group.step < 3:
             if number == 0 or group.step == 0:
-                await group.average(1.0)
+                await group.average(1.0, weight=1)
             await group.sum(1)
         return group.step, group.counted
 
@@ -162,7 +162,7 @@ async def test_a_program_that_averages_changes_of_its_start_is_told():
     async def program(group, number):
         weights = await group.start_from(np.ones(3))
         for _ in range(2):
-            weights = weights + await group.average(-0.1 * weights)
+            weights = weights + await group.average(-0.1 * weights, weight=1)
 
     hosts = Hosts(1, masked=False)
     assert await hosts.run(program) == [None] and str(*hosts.troubles).startswith("note: this mean is far smaller")

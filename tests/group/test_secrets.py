@@ -290,7 +290,7 @@ async def test_the_leader_is_not_told_why_a_member_withdraws():
     for value, weight in ((-math.inf, 1), (1.0, 10**6)):
         hosts = Hosts(5)
         for number in range(4):
-            hosts.start(number, lambda group, n: group.average(1.0))
+            hosts.start(number, lambda group, n: group.average(1.0, weight=1))
         hosts.start(4, lambda group, n, given=(value, weight): group.average(*given), policy=Policy(min_cohort=3))
         await hosts.outcomes()
         reasons += [event.reason for event in hosts.told(StepRetried)]

@@ -104,8 +104,8 @@ async def test_a_member_stays_out_of_sums_whose_threshold_is_too_low_for_it():
 @pytest.mark.costly
 async def test_sessions_per_hour_counts_over_restarts(tmp_path):
     async def program(group, number):
-        await group.average(1.0)  # after the restart, it gives the last result
-        return await group.average(1.0)
+        await group.average(1.0, weight=1)  # after the restart, it gives the last result
+        return await group.average(1.0, weight=1)
 
     hosts = Hosts(5, tmp_path)
     outcomes = []
@@ -121,8 +121,8 @@ async def test_sessions_per_hour_counts_over_restarts(tmp_path):
 @pytest.mark.parametrize("masked", [True, False])
 async def test_sent_jsonl_has_what_has_left(masked, tmp_path):
     async def program(group, number):
-        await group.average(np.ones(1000))
-        await group.average(np.full(1000, 2.0))
+        await group.average(np.ones(1000), weight=1)
+        await group.average(np.full(1000, 2.0), weight=1)
         return None if group.is_leader else f"host{[node.id for node in hosts.nodes.values()].index(group.leader)}"
 
     hosts = Hosts(3, tmp_path, masked=masked)
@@ -213,7 +213,7 @@ async def test_a_step_takes_four_syncs_and_writes_no_result_of_another_kind(tmp_
             sizes.append(found.st_size)
 
     async def program(group, number):
-        await group.average(model * number)
+        await group.average(model * number, weight=1)
         await asyncio.sleep(5)  # until the members' addresses are stored
         for step in range(6):
             await group.sum(step)

@@ -58,7 +58,7 @@ def left_out(status: NodeStatus) -> dict[str, str]:
 
 async def for_ever(group, number, pause=15):
     while True:
-        await group.average(np.ones(2))
+        await group.average(np.ones(2), weight=1)
         await asyncio.sleep(pause)
 
 
@@ -139,7 +139,7 @@ def test_the_rest_name_a_dead_member_without_which_they_cannot_go_on(tmp_path, b
 
 
 async def other_tree(group, number):
-    await group.average(np.ones(3))
+    await group.average(np.ones(3), weight=1)
 
 
 @consenting

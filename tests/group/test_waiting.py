@@ -197,7 +197,7 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
             model = await group.start_from(np.zeros(size))
             while True:
                 await asyncio.sleep(training)
-                model = await group.average(model + number)
+                model = await group.average(model + number, weight=1)
                 note(group, number)
         async for each in group.rounds({"w": np.zeros(size)}, 1000):
             await asyncio.sleep(training)

@@ -112,7 +112,7 @@ def test_the_group_without_two_hosts_can_be_made() -> None:
 
 async def test_two_trees_of_one_shape_stay_apart() -> None:
     def program(group: Any, number: int) -> Any:
-        return page()["train_both"](group, 0.0, 0.0, lambda actor, critic: (actor + 1, critic - 2))
+        return page()["train_both"](group, 0.0, 0.0, lambda actor, critic: (actor + 1, critic - 2), 10)
 
     assert await Hosts(1, masked=False).run(program) == [(50.0, -100.0)]
 
@@ -120,12 +120,12 @@ async def test_two_trees_of_one_shape_stay_apart() -> None:
 @pytest.mark.costly
 async def test_the_loop_goes_on_after_a_lost_sum() -> None:
     async def program(group: Any, number: int) -> Any:
-        async def lost_once(tree: Any) -> Any:
+        async def lost_once(tree: Any, weight: float) -> Any:
             del group.average
             raise p2pfl.SumLost("the leader was lost")
 
         group.average = lost_once
-        await page()["train_on"](group, model := tied_model(), adding(1.0))
+        await page()["train_on"](group, model := tied_model(), adding(1.0), 10)
         return model[0].weight[0, 0].item()
 
     assert await Hosts(1, masked=False).run(program) == [101.0]
@@ -133,7 +133,7 @@ async def test_the_loop_goes_on_after_a_lost_sum() -> None:
 
 async def test_a_deadline_ends_a_call() -> None:
     async def program(group: Any, number: int) -> Any:
-        return await (asyncio.sleep(100) if number else page()["average_or_keep"](group, 7.0))
+        return await (asyncio.sleep(100) if number else page()["average_or_keep"](group, 7.0, 10))
 
     assert await Hosts(3).run(program) == [7.0, None, None]
 
@@ -185,8 +185,11 @@ def test_the_local_state_of_the_page_returns_and_its_schedule_follows_the_rounds
     def plateau(optimizer):
         return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
 
-    first = run("local", "train_with_local_state", plateau, lambda model: 2.0)
-    assert first[:2] == ({"loss": 2.0}, 0.125) and run("local", "train_with_local_state", plateau, None) == first
+    first = run("local", "train_with_local_state", plateau, lambda model, rows: 2.0, range(10))
+    assert (
+        first[:2] == ({"loss": 2.0}, 0.125)
+        and run("local", "train_with_local_state", plateau, None, range(10)) == first
+    )
     halving = run("fixed", "train_on_schedule", lambda each: torch.optim.lr_scheduler.ExponentialLR(each, 0.5))
     assert halving[1] == 0.125
 

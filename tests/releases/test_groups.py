@@ -47,7 +47,9 @@ async def test_another_model_is_refused(tmp_path):
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*GROUP)
 def test_the_program_of_an_unfinished_run_goes_on(tmp_path):
-    unpacked("groups", tmp_path, FIFTH)
+    program = unpacked("groups", tmp_path, FIFTH) / "member.py"
+    # The changelog's upgrade step: a small masked mean needs a weight.
+    program.write_text(program.read_text().replace('model["w"] + number})', 'model["w"] + number}, weight=1)'))
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     with ExitStack() as stack:
         members = []

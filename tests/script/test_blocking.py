@@ -35,7 +35,7 @@ def test_three_scripts_train_and_stop_early():
             for each in group.rounds(model, 9):
                 model["w"] += number
                 each.average(weight=1 + (number == 2))
-                if group.average(model["w"]) > 2:
+                if group.average(model["w"], weight=1) > 2:
                     model["w"] = 1000.0
                     break
             return model["w"], each.number, each.counted, group.sum(1), group.step, len(group.contributors)
@@ -60,7 +60,7 @@ def test_it_has_all_of_a_group_with_the_same_arguments():
 def test_errors_reach_the_script_and_a_left_group_refuses_calls():
     with alone() as group:
         with pytest.raises(InvalidTree, match="NaN"):
-            group.average(float("nan"))
+            group.average(float("nan"), weight=1)
         assert group.is_leader and group.members == (group.node.id,) and group.sum(2) == group.latest == 2
     with pytest.raises(UserError, match="has been left"):
         group.sum(1)

@@ -78,7 +78,7 @@ def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
     if rows:
         yield from (f"  {line}" for line in aligned([("last value", *runs), *rows]))
     elif rehearsal.baselines:
-        yield "note: the script pools no number to compare; add a call such as group.average({'loss': loss})"
+        yield "note: the script pools no number to compare; add a call such as group.average({'loss': loss}, weight=n)"
     if rehearsal.of_own_models:
         yield f"note: {OWN_MODELS_NOTE}"
     if rehearsal.baselines:

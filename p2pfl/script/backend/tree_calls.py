@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
 from typing import NamedTuple
 
-from p2pfl.errors import (
-    InvalidTree,
-)
+from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.group.calls.identity import Operation
 from p2pfl.group.calls.round_calls import SourceLine
 from p2pfl.sums.narrow import WIDE_BITS
+from p2pfl.sums.trees.counts import MOST_RATIOS
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.system.offload import offload
 
@@ -32,6 +32,21 @@ class TreeCall[TreeT](NamedTuple):
     bits: int = WIDE_BITS
     has_changed_model: Callable[[], Awaitable[bool]] | None = None
     """See `GroupRounds.has_changed_model`. None before the first loop."""
+    lacks_weight: bool = False
+    """Whether it is a masked mean whose `weight` is only the default."""
+
+    def check_weight(self, layout: TreeLayout) -> None:
+        """Raise ConfigError if a mean without a weight is small enough to be one of metrics.
+
+        The exact mean of fractions shows their denominators, unless those are the weights. Only the script knows them.
+        """
+        has_floats = any(leaf.dtype in FLOATS for leaf in layout.leaves)
+        if self.lacks_weight and has_floats and layout.numel <= MOST_RATIOS:
+            raise ConfigError(
+                "group.average needs weight= here, since the digits of an unweighted mean of ratios, such as "
+                "accuracies, show each site's counts in spite of the masks; pass the number of rows behind the "
+                "value, as in weight=len(data), or weight=1 for equal weights"
+            )
 
     async def scores_changed_model(self, curves: Sized, weight: float) -> bool:
         """Whether it adds numbers to these curves while the script's model is no longer that of its last loop."""

@@ -70,6 +70,10 @@ class GroupEntry(ProcessEntry[Program]):
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
+    @property
+    def needs_weights(self) -> bool:
+        return self._options.masked or self._options.is_trial_of_masked_run
+
     def checked_bits(self, bits: int) -> int:
         return checked_bits(bits, self._options)
 

@@ -82,6 +82,10 @@ class GroupStay(Protocol):
     def is_forked(self) -> bool:
         """Whether this process is a child of the one that has entered."""
 
+    @property
+    def needs_weights(self) -> bool:
+        """Whether small means need `weight=`, as they do under masks; see `TreeCall.check_weight`."""
+
     def invitation(self) -> str: ...
 
     def checked_bits(self, bits: int) -> int:

@@ -130,6 +130,10 @@ class RankEntry:
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
+    @property
+    def needs_weights(self) -> bool:
+        return self._entry.needs_weights
+
     def checked_bits(self, bits: int) -> int:
         return self._entry.checked_bits(bits)
 

@@ -20,6 +20,7 @@ from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.script.places.placing import chosen, on_trial, with_consent
 from p2pfl.script.places.simulated import refuse_in_simulation
 from p2pfl.script.simulation.member import ScriptStart, SimulatedEntry
+from p2pfl.script.simulation.settings import ScriptSettings
 from p2pfl.script.simulation.turns import ScriptLoop
 
 __all__ = ["ScriptHost"]
@@ -38,6 +39,8 @@ class ScriptHost(ScriptStart):
         group = self.plan.group
         options = replace(on_trial(options, self.plan.index, group.folder), peers=group.peers, is_simulated=True)
         self.measure(0)
+        if group.is_baseline or group.is_check:
+            options = replace(options, is_trial_of_masked_run=_has_masks(options, group.settings))
         if group.is_baseline:
             return SimulatedEntry(replace(options, masked=False, policy=Policy()), self)
         if options.is_course_own:
@@ -56,6 +59,12 @@ class ScriptHost(ScriptStart):
         from p2pfl.script.simulation.course_nodes import coordinate  # noqa: PLC0415 - peers need no course
 
         self.turns.run(partial(coordinate, self))
+
+
+def _has_masks(options: GroupOptions, settings: ScriptSettings) -> bool:
+    """Whether the simulated run itself is masked. The script, the command and the course can each turn that off."""
+    is_plain = settings.course_settings.get("course", {}).get("privacy") == "plain"
+    return options.masked and not (settings.unmasked or is_plain)
 
 
 def _for_check(options: GroupOptions) -> GroupOptions:

@@ -124,6 +124,10 @@ class CourseEntry(ProcessEntry[CourseProgram]):
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
+    @property
+    def needs_weights(self) -> bool:
+        return self._course.is_masked or self._options.is_trial_of_masked_run
+
     def checked_bits(self, bits: int) -> int:
         self._refuse(bits=bits != WIDE_BITS)
         return WIDE_BITS

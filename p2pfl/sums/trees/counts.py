@@ -14,16 +14,16 @@ import numpy as np
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
-__all__ = ["MOST_RATIOS", "PERCENT", "PERCENT_BITS", "ROUND_BITS", "cut_to", "whole_counts"]
+__all__ = ["MOST_RATIOS", "cut_to", "whole_counts"]
 
 MOST_RATIOS = 1 << 10
 """The entries of a leaf. They allow a score for each of ImageNet's classes, and leave out the matrices of a model."""
-PERCENT = 100
+_PERCENT = 100
 _DOUBLE, _SINGLE = 53, 24  # significant bits
 _HALVES: dict[DType, int] = {"f16": 11, "bf16": 8}
 _ROUNDINGS = 4  # 100 * (1 - k * (1 / n)) is rounded so often
-ROUND_BITS = 4  # numbers such as 0.75 and 2.5 are far more often exact than rounded
-PERCENT_BITS = _SINGLE + 11  # 100 * (1 - x) as a double has no more, if x is a single above 1 %
+_ROUND_BITS = 4  # numbers such as 0.75 and 2.5 are far more often exact than rounded
+_PERCENT_BITS = _SINGLE + 11  # 100 * (1 - x) as a double has no more, if x is a single above 1 %
 _COUNT_BITS = 16  # with more, too many true doubles would pass for the product of a single and a count
 
 
@@ -36,14 +36,14 @@ def whole_counts(values: Vector, dtype: DType, weight: float) -> Vector:
     weighted = values * weight
     step = np.where(_come_from_singles(values, weighted), 2.0**-_SINGLE, 2.0**-_DOUBLE)
     counts = np.zeros_like(values)
-    for unit in (PERCENT, 1):  # the nearer count comes last, and wins
+    for unit in (_PERCENT, 1):  # the nearer count comes last, and wins
         nearest = unit * np.rint(weighted / unit)
         distances = np.abs(weighted - nearest) / weight
         is_count = distances <= _errors(values, step, unit)
         # Half precision explains nearly any single number, so it must explain the whole leaf.
         is_count |= (distances <= _half_errors(values, dtype, unit)).all()
         np.copyto(counts, nearest, where=is_count)
-    is_round = values == cut_to(values, ROUND_BITS)
+    is_round = values == cut_to(values, _ROUND_BITS)
     counts[is_round & (counts != weighted)] = 0
     return counts
 
@@ -61,7 +61,7 @@ def _is_whole(values: Vector) -> Vector:
 
 def _come_from_singles(values: Vector, weighted: Vector) -> Vector:
     """A leaf's type does not tell, since `float(accuracy)` is a double. But its last bits are then zero."""
-    is_ratio = (values == cut_to(values, PERCENT_BITS)) & (np.abs(values) <= PERCENT)
+    is_ratio = (values == cut_to(values, _PERCENT_BITS)) & (np.abs(values) <= _PERCENT)
     # The script has multiplied by counts itself, as in a mean over batches. Dividing and weighting has rounded twice.
     sizes = np.abs(weighted)
     is_product = np.abs(weighted - cut_to(weighted, _SINGLE + _COUNT_BITS)) <= np.spacing(sizes)
@@ -84,7 +84,7 @@ def _half_errors(values: Vector, dtype: DType, unit: int) -> Vector:
         return errors
     for half, bits in _HALVES.items():
         step = 2.0**-bits
-        if dtype == half and unit == PERCENT:  # both the ratio and the product were rounded
+        if dtype == half and unit == _PERCENT:  # both the ratio and the product were rounded
             errors = 2 * step * values
         elif dtype == half or (dtype not in _HALVES and np.array_equal(ratios, cut_to(ratios, bits))):
             last_places = np.where(_is_whole(ratios / step), step, np.ldexp(step, np.frexp(ratios)[1]))

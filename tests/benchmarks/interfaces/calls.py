@@ -66,7 +66,7 @@ async def costs(peers: int, calls: dict[str, int]) -> dict[str, Cost]:
         async with node, p2pfl.Group(node=node, peers=addresses, folder=f"state-{index}") as group:
 
             async def masked(call: int) -> float:
-                return await group.average(float(index + call))
+                return await group.average(float(index + call), weight=1)
 
             async def unmasked(call: int) -> float:
                 async with node.ask_all(node.peers, Tell(call)) as replies:

@@ -23,7 +23,7 @@ with p2pfl.Group(run="mean") as group:
     for round in group.rounds(weights, int(sys.argv[-1].removeprefix("--rounds="))):
         weights += (group.index - weights) / 2
         round.average()
-        group.average({"loss": float(np.square(weights - 1).mean())})
+        group.average({"loss": float(np.square(weights - 1).mean())}, weight=1)
 assert abs(weights[0] - 1) < 0.1
 """
 """Three sites approach the mean of their indices, without torch. The last argument is the number of rounds."""

@@ -177,7 +177,7 @@ async def halted_before(stage, monkeypatch):
     async def program(group, number):
         await begin.wait()
         try:
-            await group.average(PLANTED if hosts.nodes[number] is probed.node else PLANTED / (number + 2))
+            await group.average(PLANTED if hosts.nodes[number] is probed.node else PLANTED / (number + 2), weight=1)
         finally:
             if not asyncio.current_task().cancelling():
                 await asyncio.Event().wait()

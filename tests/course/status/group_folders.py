@@ -20,9 +20,9 @@ def write_runs(root: Path) -> Path:
             async for round in group.rounds({"w": 0.0}, len(losses)):
                 await asyncio.sleep(1)
                 await round.average(weight=(number, round.number) != (3, 2))
-                await group.average({"loss": losses[round.number]})
+                await group.average({"loss": losses[round.number]}, weight=1)
                 await group.sum({HOSTILE: -round.number, "..": 1})
-            await group.average({"accuracy": 0.5}, name="test")
+            await group.average({"accuracy": 0.5}, weight=1, name="test")
 
         return run
 

@@ -92,7 +92,9 @@ class Outage:
             round.state[:] += 1
             await asyncio.sleep(20)
             await round.average()
-            await group.average({"loss": 130.4 if number < ROUNDS else 130.2, "accuracy": 0.5, "recall": 0.25})
+            await group.average(
+                {"loss": 130.4 if number < ROUNDS else 130.2, "accuracy": 0.5, "recall": 0.25}, weight=1
+            )
             if number == ROUNDS:
                 *_, board = (each for each in self.boards if getattr(each, "tracker", each).node.id == node.id)
                 self.live[index] = board.status()

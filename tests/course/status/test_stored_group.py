@@ -117,7 +117,7 @@ def test_a_watched_folder_shows_new_rounds_also_without_a_loop_or_a_name(tmp_pat
     def program(steps):
         async def run(group, number):
             while group.step < steps:
-                await group.average({"loss": 1.0})
+                await group.average({"loss": 1.0}, weight=1)
 
         return run
 

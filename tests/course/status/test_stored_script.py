@@ -63,7 +63,7 @@ def written(tmp_path_factory) -> Path:
                 await asyncio.sleep(1)
                 model["w"] += 1
                 await round.average()
-                await group.average({"loss": 1 / (round.number + 1)})
+                await group.average({"loss": 1 / (round.number + 1)}, weight=1)
 
         assert p2pfl.run_virtual(Hosts(3, root / str(rounds), run="first").run(run)) == [None] * 3
     for index, site in enumerate(SITES):

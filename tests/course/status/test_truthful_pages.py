@@ -51,7 +51,7 @@ def test_a_simulation_that_fails_on_a_nan_says_so(browser, topology, tmp_path, c
                 round.state = round.state + np.float32(np.nan if round.number == bad_round else 1 + group.index)
                 await asyncio.sleep(1)
                 await round.average()
-                await group.average({"loss": 0.5})
+                await group.average({"loss": 0.5}, weight=1)
 
     settings = {} if topology == "peers" else {"topology.family": topology, "unmasked": topology == "ring"}
     p2pfl.simulate(script, arguments=[None], settings=settings, folder=tmp_path / "sound")

@@ -144,10 +144,10 @@ class Fleet:
         if site.edit == "no loss":
             return
         if site.edit == "accuracy first":
-            self._check_metric(site, base, -await group.average(accuracy, name="accuracy" * self.has_names))
-        self._check_metric(site, base, await group.average(loss, name="loss" * self.has_names))
+            self._check_metric(site, base, -await group.average(accuracy, weight=1, name="accuracy" * self.has_names))
+        self._check_metric(site, base, await group.average(loss, weight=1, name="loss" * self.has_names))
         if site.edit == "accuracy last":
-            self._check_metric(site, base, -await group.average(accuracy, name="accuracy" * self.has_names))
+            self._check_metric(site, base, -await group.average(accuracy, weight=1, name="accuracy" * self.has_names))
 
     # -- the checks --------------------------------------------------------------------------------------------------
 

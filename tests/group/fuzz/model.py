@@ -1,8 +1,7 @@
 """A model whose mean shows who is in it. It has four equal parts, one for each fragment of a loop with overlap.
 
-In each part, a member trains only its own entry of the marks. Those are short fractions, so their name has the word
-"weights": a pooled call would otherwise blur them like accuracies. A `matrix` is large enough to be quantized, and to
-take time on a limited link.
+In each part, a member trains only its own entry of the marks. A `matrix` is large enough to be quantized, and to take
+time on a limited link.
 """
 
 import numpy as np

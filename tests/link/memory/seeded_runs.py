@@ -66,8 +66,8 @@ async def one_mean(group: p2pfl.Group, number: int) -> bytes:
 
 async def large_means(group: p2pfl.Group, number: int) -> bytes:
     """Large enough for slices, and for work on other threads."""
-    first = await group.average(values(number, HUGE + 1))
-    return (await group.average(first + values(number + 5, HUGE + 1), bits=8)).tobytes()
+    first = await group.average(values(number, HUGE + 1), weight=1)
+    return (await group.average(first + values(number + 5, HUGE + 1), weight=1, bits=8)).tobytes()
 
 
 def training(**options: Any) -> Program:

@@ -58,7 +58,7 @@ class Counting:
             await each.average()
             self.log.append((number, each.number, "averaged", model["w"][0], each.counted))
             await asyncio.sleep(2)
-            loss = await group.average(model["w"][0])
+            loss = await group.average(model["w"][0], weight=1)
             self.log.append((number, each.number, "evaluated", loss, group.counted))
             if each.number + 1 == self.stop.get(number):
                 break
@@ -247,7 +247,7 @@ async def test_members_restart_at_any_point_of_a_round(count, victims, point, tm
 
 async def test_after_a_restart_of_all_the_calls_before_the_mean_are_added_again(tmp_path):
     async def program(group, number):
-        sums.append((await group.sum(value), await group.average(1.0 * value)))
+        sums.append((await group.sum(value), await group.average(1.0 * value, weight=1)))
         async for each in group.rounds({"w": 0.0}, 1):
             sums.append(await group.sum(value))
             await asyncio.sleep(100)
@@ -430,7 +430,7 @@ async def test_one_member_finishes_the_run_for_all(early, tmp_path):
             if early and (number, each.number) == (1, 2):
                 await group.finish()
             await each.average()
-            await group.average(model["w"])
+            await group.average(model["w"], weight=1)
             await asyncio.sleep(number == 1)
             if not early and (number, each.number) == (1, 2):
                 await group.finish()

@@ -158,7 +158,7 @@ async def test_a_bias_that_only_one_member_raises_is_no_variance():
 async def test_a_bare_mean_with_fewer_bits_names_a_negative_variance_too():
     async def program(group, number):
         for value in (1, 1e-4, 1e-4):
-            await group.average({"spread": np.full((64, 64), value, "f")}, bits=4)
+            await group.average({"spread": np.full((64, 64), value, "f")}, weight=1, bits=4)
 
     hosts = Hosts(3)
     await hosts.run(program)

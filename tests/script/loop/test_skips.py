@@ -372,7 +372,12 @@ async def test_values_that_are_not_finite_get_the_weight_0(topology, value):
             round.state += own
             await round.average()
             if round.number == 0:
-                pooled = [await group.average(own), await group.sum(own, name="sum"), group.counted, round.skipped]
+                pooled = [
+                    await group.average(own, weight=1),
+                    await group.sum(own, name="sum"),
+                    group.counted,
+                    round.skipped,
+                ]
                 await group.finish()
         return [*rounds.state, *pooled]
 

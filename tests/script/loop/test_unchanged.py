@@ -99,7 +99,7 @@ async def test_a_new_leader_finishes_a_shortened_sum(monkeypatch):
 async def test_a_leader_that_calls_a_changed_tensor_unchanged_gets_equal_answers_and_no_sum(monkeypatch):
     async def program(group, number):
         await group.start_from([np.zeros(70_000, np.float32)] * 2)
-        return await group.average([np.full(70_000, value, np.float32) for value in (number == 3, 1)])
+        return await group.average([np.full(70_000, value, np.float32) for value in (number == 3, 1)], weight=1)
 
     forge(monkeypatch, 1, 0.0)
     hosts = Hosts(4)

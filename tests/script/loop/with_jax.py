@@ -53,7 +53,7 @@ async def a_model_that_a_step_has_consumed_counts_as_changed():
             each.state = {"w": each.state["w"] + 1}
             await each.average()
         rounds.state["w"].delete()  # as a step with donate_argnums does
-        await group.average(1.0, name="test")
+        await group.average(1.0, weight=1, name="test")
         return group.history[-1]["changed_model"]
 
     assert await Hosts(1, masked=False).run(program) == [True]

@@ -134,7 +134,7 @@ with p2pfl.Group({}) as group:
     for round in group.rounds(w, int(sys.argv[2])):
         w += 2 * group.index - 1
         round.average()
-        group.average({{"loss": 1.0}})
+        group.average({{"loss": 1.0}}, weight=1)
         if round.number == 9:
             print("asleep")
             time.sleep(600)

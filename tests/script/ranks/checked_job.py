@@ -108,7 +108,7 @@ def interleaved_shards_are_averaged_with_a_site_that_has_copies():
     whole = numbered(7, 3)
     weight = spread(whole, SQUARE["tp"], PACKED) if RANK < 2 else 3 * whole
     with Group(peers=HOSTS, listen=HOSTS[RANK // 2], masked=False) as group:
-        mean = group.average(weight)
+        mean = group.average(weight, weight=1)
     torch.testing.assert_close(mean.full_tensor() if RANK < 2 else mean, 2 * whole)
 
 
@@ -117,7 +117,7 @@ def a_rank_may_have_nothing_of_a_tensor():
     before = weight.to_local().clone()
     with warned() as group:
         loop(group, {"w": weight})
-        torch.testing.assert_close(group.average(weight).to_local(), before)
+        torch.testing.assert_close(group.average(weight, weight=1).to_local(), before)
 
 
 def shards_that_make_no_whole_are_refused_on_all_ranks():
@@ -162,7 +162,7 @@ def copies_that_differ_are_named():
             group.start_from(network(differs=True).state_dict(), name=name)
     for copy in (numbered(2, 2).numpy() + RANK, spread(numbered(2, 2) + RANK, SQUARE, Replicate(), Shard(0))):
         with warned() as group, pytest.raises(PolicyError, match="trained w apart"):
-            group.average({"w": copy})
+            group.average({"w": copy}, weight=1)
 
 
 def healthy_ranks_get_no_warning():
@@ -170,8 +170,8 @@ def healthy_ranks_get_no_warning():
         loop(group, network(differs=False))
         loop(group, nn.parallel.DistributedDataParallel(network(differs=True)))
         loop(group, {"w": spread(numbered(2, 2) + RANK, SQUARE, Replicate(), Shard(0))})
-        group.average(network(differs=False).state_dict())
-        group.average(torch.ones((), requires_grad=True) * RANK, name="loss")
+        group.average(network(differs=False).state_dict(), weight=1)
+        group.average(torch.ones((), requires_grad=True) * RANK, weight=1, name="loss")
 
 
 def plain_shards_are_refused_and_kept():
@@ -194,7 +194,7 @@ def a_result_stays_on_the_device_of_its_rank():
     offloaded = spread(numbered(4, 2), LINE, Shard(0))
     with site() as group, pytest.MonkeyPatch.context() as patch:
         patch.setattr(DeviceMesh, "device_type", own.type)
-        mean = group.average({"copy": numbered(2).to(own), "shard": offloaded})
+        mean = group.average({"copy": numbered(2).to(own), "shard": offloaded}, weight=1)
         for result in (mean, group.latest):
             assert (result["copy"].device, result["shard"].to_local().device) == (own, torch.device("cpu"))
 

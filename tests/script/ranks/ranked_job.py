@@ -155,7 +155,7 @@ def overlapped_rounds_give_each_rank_its_share():
                     tensor.detach().add_(SITE)
                 each.average()
             moved = values(model) - first
-            assert (group.average(moved) - moved).abs().max() < 1e-5
+            assert (group.average(moved, weight=1) - moved).abs().max() < 1e-5
         assert set(moved.round().tolist()) == moves, moved
 
 
@@ -172,7 +172,7 @@ def trees_keep_their_kinds():
     with torch.no_grad():
         weight.fill_(SITE)
     with group_of("trees") as group:
-        mean = group.average({"weight": weight, "rest": (np.full(2, SITE + 10.0 * (RANK % 2)), SITE)})
+        mean = group.average({"weight": weight, "rest": (np.full(2, SITE + 10.0 * (RANK % 2)), SITE)}, weight=1)
         assert mean["rest"][0].tolist() == [1, 1] and mean["rest"][1] == 1
         assert isinstance(mean["weight"], DTensor) == (SITE == 0) and mean["weight"].dtype == torch.bfloat16
         found = mean["weight"].full_tensor() if SITE == 0 else mean["weight"]
@@ -248,11 +248,11 @@ def all_ranks_get_each_error():
     model = parallel(network())
     with alone("errors") as group:
         with pytest.raises(InvalidTree, match="NaN"):
-            group.average(float("nan"))
+            group.average(float("nan"), weight=1)
         with pytest.raises(InvalidTree, match="is a str"):
-            group.average("text" if RANK % 2 or SITE == 2 else 1.0)
+            group.average("text" if RANK % 2 or SITE == 2 else 1.0, weight=1)
         with pytest.raises(InvalidTree, match="on another rank") if SITE < 2 else nullcontext():
-            group.average(np.zeros(1 + RANK % 2))
+            group.average(np.zeros(1 + RANK % 2), weight=1)
         for each in group.rounds(model, 1):
             with torch.no_grad():
                 list(model.parameters())[3].fill_(float("nan"))
@@ -327,7 +327,7 @@ def all_ranks_skip_a_bad_batch_and_a_quiet_round():
             each.average((SITE, len(seen)) != (1, 1))
             seen.append((each.number, each.skipped))
             if each.number == 1 and each.counted:
-                assert group.average(1.0) == 1
+                assert group.average(1.0, weight=1) == 1
                 group.finish()
     expected = [(0, True)] * (SITE == 0) + [(0, False)] + [(1, True)] * (SITE < 2) + [(1, False)]
     assert seen == expected

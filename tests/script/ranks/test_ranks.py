@@ -70,7 +70,7 @@ for start, count in ((0, 2), (2, 3)):
         assert len(losses(group)) == start
         for round in group.rounds({"w": torch.zeros(2)}, count):
             round.average()
-            group.average({"loss": torch.tensor(0.5 * round.number + dist.get_rank())})
+            group.average({"loss": torch.tensor(0.5 * round.number + dist.get_rank())}, weight=1)
             assert losses(group) == [(n + 1, 0.5 * n) for n in range(round.number + 1)]
     histories = [None, None]
     dist.all_gather_object(histories, group.history)

@@ -214,7 +214,7 @@ class Trial:
         if script.is_tree:
             script.model = rounds.state
         await self._reach(group, ROUNDS, "behind_loop")
-        await group.average(1.0, name="score")  # the others wait here for a victim behind its loop
+        await group.average(1.0, weight=1, name="score")  # the others wait here for a victim behind its loop
         return script.result()
 
     async def _reach(self, group, number, place):

@@ -54,7 +54,7 @@ def load():
     return library.value
 
 with p2pfl.Group() as group, multiprocessing.Pool(1) as workers:
-    group.average({"mean": workers.apply(load)})
+    group.average({"mean": workers.apply(load)}, weight=1)
     logging.warning(os.environ["CUDA_VISIBLE_DEVICES"] + os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"])
     for file in unclosed:
         file.write("kept")
@@ -114,7 +114,7 @@ def main():
         for round in group.rounds(w, 2):
             w += np.random.rand(len(w)) + group.index
             round.average(weight=group.index + 1)
-            print(w.sum(), group.average({"mean": w.mean()}))
+            print(w.sum(), group.average({"mean": w.mean()}, weight=1))
 
 if __name__ == "__main__":
     main()
@@ -286,7 +286,7 @@ with p2pfl.Group() as group:
         np.save("new.npy", 1)
         os.replace("new.npy", "last.npy")
         torch.save(1, "best.pt")
-    group.average({"loss": 1.0})
+    group.average({"loss": 1.0}, weight=1)
     if group.index == 2:
         torch.load("best.pt")
 """
@@ -310,7 +310,7 @@ def test_equal_updates_are_named(has_rounds):
         with p2pfl.Group() as group:
             for round in group.rounds(w, 1) if has_rounds else range(2):
                 w += (1, 0, 1, 0, 2, 2)[group.index]
-                round.average() if has_rounds else group.average(w)
+                round.average() if has_rounds else group.average(w, weight=1)
 
     assert "note: site-0 and site-2 have sent equal updates" in repr(p2pfl.simulate(function, nodes=6))
 

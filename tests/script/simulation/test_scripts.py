@@ -216,7 +216,7 @@ def test_groups_with_different_folders_are_different_runs():
         means = []
         for fold in (1.0, 2.0):
             with p2pfl.Group(folder=f"/srv/fold-{fold}") as group:
-                means.append(group.average(fold, name="fold"))
+                means.append(group.average(fold, weight=1, name="fold"))
         return means
 
     outcome = p2pfl.simulate(folds, nodes=3)
@@ -255,8 +255,8 @@ def test_a_loop_of_bare_means_and_a_sleep_take_virtual_time():
         with p2pfl.Group() as group:
             for _ in range(2):
                 time.sleep(50 * group.index)
-                group.average(np.ones(3))
-                group.average(1.0, name="loss")
+                group.average(np.ones(3), weight=1)
+                group.average(1.0, weight=1, name="loss")
 
     outcome = p2pfl.simulate(own_loop, nodes=3, train_seconds=10)
     assert [(round(site.training_seconds), site.counted) for site in outcome.sites] == [(20, 2), (120, 2), (220, 2)]
@@ -389,9 +389,9 @@ def test_a_site_that_stops_early_alone_counts_on_with_its_last_number():
         with p2pfl.Group() as group:
             for round in group.rounds(np.zeros(2), 3):
                 round.average()
-                if group.average({"loss": 10.0 - round.number})["loss"] <= 10 - group.index and group.size > len(
-                    group.members
-                ):
+                if group.average({"loss": 10.0 - round.number}, weight=1)[
+                    "loss"
+                ] <= 10 - group.index and group.size > len(group.members):
                     break
             group.sum(group.index, name="after")
 
@@ -434,7 +434,7 @@ def shares_in_its_own_loop(shared):
     with p2pfl.Group() as group:
         for _ in range(2):
             shared.weight.data += 1
-            group.average(shared.state_dict())
+            group.average(shared.state_dict(), weight=1)
 
 
 def shares_an_unseen_model(shared):
@@ -466,7 +466,7 @@ def test_frozen_weights_and_constants_may_be_shared_but_a_baseline_leaves_no_tra
 
     def function():
         with p2pfl.Group() as group:
-            group.average(constant)
+            group.average(constant, weight=1)
             for round in group.rounds(models[group.index], 1):
                 train(models[group.index], slice(5))
                 round.average()
@@ -576,7 +576,7 @@ def test_optuna_tunes_a_script():
 
     def function(x):
         with p2pfl.Group() as group:
-            group.average({"loss": float(x - group.index) ** 2})
+            group.average({"loss": float(x - group.index) ** 2}, weight=1)
 
     def objective(trial):
         return last(p2pfl.simulate(function, nodes=3, arguments=[trial.suggest_float("x", 0, 2)]).history, "loss")

@@ -60,7 +60,6 @@ def main(kind, stop="-1"):
                 time.sleep(900)
             train()
             round.average(weight_of(index))
-            # These numbers are short fractions, so under another name they would be blurred as ratios of counts.
             group.average({"first weight": numbers(model)[0]}, weight_of(index))
         curve = [each["value"] for each in group.history if each["name"] == "first weight"]
         found = {"w": numbers(model), "total": total, "curve": curve, "sites": [group.size, len(group.contributors)]}

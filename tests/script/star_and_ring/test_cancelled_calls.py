@@ -149,7 +149,7 @@ def test_another_call_may_follow_a_cancelled_one(topology, impatient):
         await one_round(group)
         await next_tick()
         await asyncio.sleep(10 * (group.index not in impatient))
-        await within(0.01 if group.index in impatient else None, group.average(1.0))
+        await within(0.01 if group.index in impatient else None, group.average(1.0, weight=1))
         return await pooled(group)
 
     assert run(topology, program, may_be_left_out=True) == [WHOLE] * 4

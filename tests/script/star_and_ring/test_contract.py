@@ -281,9 +281,9 @@ def test_calls_keep_their_types_and_exact_integers(topology):
             assert total["count"] == group.size * 2**58 + 1 and total["half"].dtype == torch.bfloat16
             assert total["half"].tolist() == pytest.approx([1, 1], abs=0.1)  # masks round it at random
             mixed = {0: torch.tensor(1), 1: np.float32(0.5)}.get(group.index, 0)
-            assert float(await group.average(mixed)) == pytest.approx(1.5 / group.size)
+            assert float(await group.average(mixed, weight=1)) == pytest.approx(1.5 / group.size)
             assert float(await group.sum(mixed)) == pytest.approx(1.5)
-            assert await group.average(int(group.index == 0)) == pytest.approx(1 / group.size)
+            assert await group.average(int(group.index == 0), weight=1) == pytest.approx(1 / group.size)
 
     assert all(model is not None for model in Typed(topology, rounds=1).run())
 
@@ -297,7 +297,7 @@ def test_a_site_that_catches_the_error_of_a_further_call_trains_on(topology):
             if isinstance(key, int):
                 for each in [2.0, 0.5] if group.index == 3 else [2.0]:
                     try:
-                        seen[group.index, key, each] = await group.average(each)
+                        seen[group.index, key, each] = await group.average(each, weight=1)
                     except p2pfl.P2pflError as error:
                         seen[group.index, key, each] = error
 

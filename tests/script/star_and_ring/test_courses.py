@@ -75,8 +75,8 @@ def fitting(count=12):
                 loss().backward()
                 optimizer.step()
             round.average(len(x))
-            group.average({"loss": loss().item()})
-        return group.average(loss().item()), len(group.contributors)
+            group.average({"loss": loss().item()}, weight=1)
+        return group.average(loss().item(), weight=1), len(group.contributors)
 
 
 JOINED = [name for name in CATALOGUE if not why_not_own_code(name, hooks=True)]
@@ -121,7 +121,7 @@ def test_every_topology_file_ends_with_the_mean(file):
 def test_the_cohort_of_a_sampled_round_gets_its_mean_and_pools_among_itself():
     def during(group, round):
         model, inside = float(round.state[0]), set(group.contributors)
-        return model, group.average(float(group.index)), set(group.contributors) == inside, round.counted
+        return model, group.average(float(group.index), weight=1), set(group.contributors) == inside, round.counted
 
     results = run(counting, {**STAR, **CONSENT, "course.fraction": 0.5}, 6, arguments=[4, during]).results
     model = 0

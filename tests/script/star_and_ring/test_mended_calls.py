@@ -19,10 +19,10 @@ async def train(is_swapped):
             round.state += 1 + group.index
             await round.average()
             if is_swapped and group.index == 3:
-                await group.average(accuracy)
-                await group.average(loss)
+                await group.average(accuracy, weight=1)
+                await group.average(loss, weight=1)
             else:
-                pooled.append((await group.average(loss), await group.average(accuracy)))
+                pooled.append((await group.average(loss, weight=1), await group.average(accuracy, weight=1)))
         return pooled, await group.sum(1)
 
 

@@ -72,7 +72,7 @@ def test_sites_with_different_models_do_not_unmask_a_pooled_call(setup, cheats, 
     async def site(group):
         await train(group)
         tap.unmasked.clear()
-        return await group.average(0.5)
+        return await group.average(0.5, weight=1)
 
     if cheats:
         monkeypatch.setattr(Clients, "_addressed", with_zeros_for_all_but_one)
@@ -130,7 +130,7 @@ def test_sites_with_different_results_unmask_nothing(setup, following, monkeypat
 
     async def site(group):
         async def pool():
-            told[group.node.id] = await group.average(0.5)
+            told[group.node.id] = await group.average(0.5, weight=1)
             tap.unmasked.clear()
 
         if following == "next round":
@@ -151,7 +151,7 @@ def test_a_restart_does_not_forget_a_result(monkeypatch, tmp_path):
     async def site():
         with suppress(TimeoutError):
             async with asyncio.timeout(200), p2pfl.Group() as group:
-                await group.average(0.5)
+                await group.average(0.5, weight=1)
                 tap.unmasked.clear()
                 await asyncio.sleep(30)
                 await train(group)
@@ -233,7 +233,7 @@ def test_with_all_sites_one_site_cannot_be_left_with_its_own_value(is_in_round, 
 
     async def site(group):
         async def pool():
-            await group.average(float(group.index))
+            await group.average(float(group.index), weight=1)
             tap.unmasked.clear()
 
         if not is_in_round:

@@ -33,7 +33,7 @@ for fold in folds:
                 time.sleep(0.05)
             w += len(fold) * (1 + 2 * int(site))
             round.average()
-            group.average({"w": w.item()})
+            group.average({"w": w.item()}, weight=1)
         found[fold] = w.item()
         while pathlib.Path(f"hold-{fold}-end-{site}").exists():
             time.sleep(0.05)

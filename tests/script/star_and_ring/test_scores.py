@@ -59,11 +59,11 @@ def test_a_score_of_a_changed_model_is_not_the_final_models(topology, changers, 
             for round in group.rounds(model, 2):
                 train(model, group)
                 round.average()
-            group.average(model.weight.item(), name="before")
+            group.average(model.weight.item(), weight=1, name="before")
             model.requires_grad_(True)  # as for fine-tuning; that alone is no change
             if group.index in changers:
                 model.weight.data += 6
-            score = group.average(model.weight.item(), name="test")
+            score = group.average(model.weight.item(), weight=1, name="test")
             group.sum(1, name="rows")
             return score, sum(told), group.history[-2]
 

@@ -39,8 +39,8 @@ def watch(monkeypatch, tmp_path):
                 if round.number == 1 and group.index == straggler:
                     await asyncio.sleep(30)
                 await round.average()
-                await group.average({"loss": 0.5})
-            await group.average({"test_loss": 0.5})
+                await group.average({"loss": 0.5}, weight=1)
+            await group.average({"test_loss": 0.5}, weight=1)
 
     def run(topology, straggler, killed=None):
         trace = tmp_path / "trace.csv"

@@ -63,7 +63,7 @@ def training(stop=None):
                 await asyncio.Event().wait()
             model["w"] += 1 + number
             await round.average()
-            await group.average(0.5, name="loss")
+            await group.average(0.5, weight=1, name="loss")
         return float(model["w"][0])
 
     return program
@@ -174,7 +174,7 @@ async def test_a_model_and_a_pooled_pytree_may_have_thousands_of_tensors(topolog
             for tensor in model.values():
                 tensor += number
             await round.average()
-        pooled = await group.average({name: np.full(8, number, np.float32) for name in names})
+        pooled = await group.average({name: np.full(8, number, np.float32) for name in names}, weight=1)
         return all(np.allclose(np.array([*each.values()]), 1, atol=1e-3) for each in (model, pooled))
 
     assert await Run(topology).results(program) == [True] * 3
@@ -186,7 +186,7 @@ async def test_a_pytree_that_contains_itself_is_refused(topology):
         tree = {"w": np.zeros(2, np.float32)}
         tree["again"] = [tree]
         with pytest.raises(InvalidTree, match="pytree contains itself"):
-            await group.average(tree)
+            await group.average(tree, weight=1)
         async for round in group.rounds(tree, 1):
             await round.average()
 

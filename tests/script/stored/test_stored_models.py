@@ -130,7 +130,7 @@ async def test_a_program_without_one_clear_model_is_told_so(starts, words, tmp_p
     async def program(group, number):
         for name in starts:
             await group.start_from({name: np.zeros(2)})
-        await group.average(1.0)
+        await group.average(1.0, weight=1)
 
     await Hosts(3, tmp_path).run(program)
     with pytest.raises(ConfigError, match=words):
@@ -141,8 +141,8 @@ async def test_a_program_without_one_clear_model_is_told_so(starts, words, tmp_p
 async def test_without_a_loop_the_model_is_the_tree_of_start_from(name, value, warnings, tmp_path):
     async def program(group, number):
         model = await group.start_from({"w": np.zeros(2, np.float32)})
-        await group.average({"w": model["w"] + number}, name=name)
-        await group.average({"recalls": np.ones(4)})
+        await group.average({"w": model["w"] + number}, weight=1, name=name)
+        await group.average({"recalls": np.ones(4)}, weight=1)
 
     await Hosts(3, tmp_path).run(program)
     assert (rounds_in(tmp_path / "0"), len(stored_model(tmp_path / "0").warnings)) == (value, warnings)
@@ -288,12 +288,12 @@ async def test_what_was_pooled_before_a_loop_is_no_model(has_loop, tmp_path, cap
             shutil.copytree(tmp_path / "0", tmp_path / name, ignore=shutil.ignore_patterns(".*"))
 
     async def program(group, number):
-        await group.average({"w": np.full(3, number, np.float32)})
+        await group.average({"w": np.full(3, number, np.float32)}, weight=1)
         await group.sum(1)
         copy(number, "early")
         if has_loop:
             return await training(lambda: network(0))(group, number)
-        await group.average({"w": np.full(3, 2 * number, np.float32)})
+        await group.average({"w": np.full(3, 2 * number, np.float32)}, weight=1)
         return copy(number, "later")
 
     await Hosts(3, tmp_path).run(program)

@@ -24,12 +24,12 @@ with p2pfl.Group() as group:
         else:
             model[:] = best["weights"]
         round.average()
-        loss = group.average(float((model[0] - 1) ** 2), name="validation")
+        loss = group.average(float((model[0] - 1) ** 2), weight=1, name="validation")
         if loss < best["loss"]:
             best.update(loss=loss, weights=model.copy())
     if is_late:
         model[:] = best["weights"]
-    group.average(float(model[0]), name="test")
+    group.average(float(model[0]), weight=1, name="test")
 """
 TABLE = '[scripts.fit]\npath = "fit.py"\napproved_for = ["anna"]\narguments = { "--late" = "switch" }\n'
 

@@ -32,11 +32,11 @@ class SwappedCalls(_Pooling):
 
     async def pool(self, group, loss, accuracy):
         if self.is_culprit:
-            accuracy = await group.average(accuracy)
-            loss = await group.average(loss)
+            accuracy = await group.average(accuracy, weight=1)
+            loss = await group.average(loss, weight=1)
         else:
-            loss = await group.average(loss)
-            accuracy = await group.average(accuracy)
+            loss = await group.average(loss, weight=1)
+            accuracy = await group.average(accuracy, weight=1)
 
 
 class SwappedAtTheFirstSite(SwappedCalls):
@@ -46,7 +46,7 @@ class SwappedAtTheFirstSite(SwappedCalls):
 class SwappedThroughAHelper(SwappedCalls):
     async def pool(self, group, loss, accuracy):
         async def pooled(value):
-            return await group.average(value)
+            return await group.average(value, weight=1)
 
         if self.is_culprit:
             return await pooled(accuracy), await pooled(loss)
@@ -62,8 +62,8 @@ class SwappedBeforeTheLoop(SwappedCalls):
 class ExtraCallFirst(SwappedCalls):
     async def pool(self, group, loss, accuracy):
         if self.is_culprit:
-            await group.average(accuracy)
-        await group.average(loss)
+            await group.average(accuracy, weight=1)
+        await group.average(loss, weight=1)
 
 
 class ExtraNamedCall(_Pooling):
@@ -71,8 +71,8 @@ class ExtraNamedCall(_Pooling):
 
     async def pool(self, group, loss, accuracy):
         if self.is_culprit:
-            await group.average(accuracy, name="accuracy")
-        await group.average(loss)
+            await group.average(accuracy, weight=1, name="accuracy")
+        await group.average(loss, weight=1)
 
 
 class ExtraCallLast(_Pooling):
@@ -82,25 +82,25 @@ class ExtraCallLast(_Pooling):
 
     async def pool(self, group, loss, accuracy):
         if self.is_culprit:
-            await group.average(accuracy)
+            await group.average(accuracy, weight=1)
 
 
 class OtherScriptsWithTheSameCalls(_Pooling):
     async def pool(self, group, loss, accuracy):
         if self.index % 2:
             error, score = loss, accuracy
-            return await group.average(error), await group.average(score)
-        return await group.average(loss), await group.average(accuracy)
+            return await group.average(error, weight=1), await group.average(score, weight=1)
+        return await group.average(loss, weight=1), await group.average(accuracy, weight=1)
 
 
 class CallsThroughAHelperAndInALoop(_Pooling):
     async def pool(self, group, loss, accuracy):
         async def pooled(value):
-            return await group.average(value)
+            return await group.average(value, weight=1)
 
         if self.index % 2:
             return await pooled(loss), await pooled(accuracy)
-        return tuple([await group.average(each) for each in (loss, accuracy)])
+        return tuple([await group.average(each, weight=1) for each in (loss, accuracy)])
 
 
 class EachArmAddsToItsOwnTotal(_Pooling):
@@ -130,7 +130,7 @@ class AllBreakInOneRound(Script):
         async for round in group.rounds(self.model, 5):
             self.train(round.number)
             await round.average()
-            if await group.average(round.number) == 1:
+            if await group.average(round.number, weight=1) == 1:
                 break
         self.last = round.number
 
@@ -144,6 +144,6 @@ class OneSiteCallsFinish(Script):
         async for round in group.rounds(self.model, 5):
             self.train(round.number)
             await round.average()
-            await group.average(LOSS)
+            await group.average(LOSS, weight=1)
             if (self.index, round.number) == (1, 1):
                 await group.finish()

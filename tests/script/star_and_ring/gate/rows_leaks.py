@@ -15,8 +15,6 @@ COUNTS = [(88, 127), (170, 199), (51, 83), (139, 151)]
 
 
 class PooledAccuracy(Script):
-    """Without masks, as on a ring, the adder reads each value, so nothing is blurred."""
-
     async def run(self, group):
         self.pooled = []
         correct, rows = COUNTS[self.index]
@@ -24,22 +22,15 @@ class PooledAccuracy(Script):
             self.train(round.number)
             await round.average()
             ratio = correct / rows
-            numbers = await group.average({"accuracy": ratio, "rate": 0.1 / 3, "common": 200 / 297, "loss": ratio})
+            numbers = await group.average({"accuracy": ratio, "rate": 0.1 / 3, "common": 200 / 297}, weight=1)
             weighted = await group.average(ratio, weight=rows, name="weighted")
             self.pooled.append({**numbers, "weighted": weighted, "sum": await group.sum(ratio)})
 
     @classmethod
     def check(cls, scripts):
         exact = float(sum(Fraction(*each) for each in COUNTS))
-        most = sum(0.5 / rows for _, rows in COUNTS)
-        first = scripts[0].pooled[0]
-        for pooled in scripts[0].pooled:
-            for total in (4 * pooled["accuracy"], pooled["sum"]):
-                assert abs(total - exact) < most
-                assert (abs(total - exact) > 1e-6) == (scripts[0].topology != "ring")
-            assert pooled == pytest.approx(first, rel=1e-12)  # or many rounds would average the blur out
-            assert [pooled["rate"], pooled["common"]] == pytest.approx([0.1 / 3, 200 / 297], rel=1e-14)
-            assert [pooled["loss"], pooled["weighted"]] == pytest.approx([exact / 4, 448 / 560], rel=1e-12)
+        expected = {"accuracy": exact / 4, "rate": 0.1 / 3, "common": 200 / 297, "weighted": 448 / 560, "sum": exact}
+        assert scripts[0].pooled == [pytest.approx(expected, rel=1e-12)] * cls.rounds
 
 
 class EmbeddingTable(Script):
@@ -139,7 +130,7 @@ class RecordNoiseWithAMetric(_RecordNoise):
 
     async def run(self, group):
         await super().run(group)
-        await group.average({"loss": 1.0})
+        await group.average({"loss": 1.0}, weight=1)
 
 
 class StepBesideRecordNoise(_RecordNoise):

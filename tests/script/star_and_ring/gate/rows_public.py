@@ -46,7 +46,7 @@ class MnistExample(_Images):
                 self.descend(self.optimizer, functional.cross_entropy(self.model(x), y))
             await round.average(weight=self.weight)
             self.model.eval()
-            await group.average((self.model(self.x).argmax(1) == self.y).float().mean().item())
+            await group.average((self.model(self.x).argmax(1) == self.y).float().mean().item(), weight=1)
             self.schedule.step()
 
 

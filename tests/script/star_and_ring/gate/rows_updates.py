@@ -502,7 +502,7 @@ class TakesTheBestAfterTheLoop(Script):
         self.best = copy.deepcopy(self.model.state_dict())
         await super().run(group)
         self.model.load_state_dict(self.best)
-        await group.average(1.5)
+        await group.average(1.5, weight=1)
 
 
 class PrunesTheGlobalModel(Script):

@@ -1,7 +1,7 @@
 """Converts the states of a group as they are parsed. Certificates name them by their hashes, so none is rewritten.
 
 Format 5 names no format, and has no `facts/` of its results. Format 6 has no tally. Its loops have no `meanings`, and
-up to format 10 they were stored without them again.
+up to format 10 they were stored without them again. Up to format 11, a result says which line of a script has made it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ __all__ = ["as_proposed", "is_beyond_checks", "upgraded_local_facts", "upgraded_
 
 _State = Mapping[str, Any]
 _NO_MEANINGS = ',"meanings":{}'
+_OF_SOURCE_LINES = ("is_ambiguous", "origin")
 
 
 def upgraded_state(state: _State) -> _State:
@@ -59,16 +60,27 @@ def is_beyond_checks(base: _State, proposed: _State) -> bool:
 def as_proposed(honest: _State, base: _State, proposed: _State) -> _State:
     """The state that follows from `base`, in the format of a proposal that a voter has endorsed before its upgrade.
 
-    It only lacks fields that `base` lacks too, so a leader gains nothing by that format.
+    It only lacks fields that `base` lacks too, and has some that nobody reads. So a leader gains nothing by it.
     """
     state = dict(honest)
     if "tally" not in base and "tally" not in proposed:
         state["format"] = 6
         del state["tally"]
     for name, facts in honest.items():
-        if name.startswith("facts/") and facts.replace(_NO_MEANINGS, "") == proposed.get(name):
+        if not name.startswith("facts/"):
+            continue
+        if _without_source_lines(proposed.get(name, "")) in (facts, facts.replace(_NO_MEANINGS, "")):
             state[name] = proposed[name]
     return state
+
+
+def _without_source_lines(facts: str) -> str:
+    """The facts of a result without the fields that format 12 has dropped. Empty if they are no JSON object."""
+    try:
+        fields = msgspec.json.decode(facts, type=dict[str, msgspec.Raw])
+    except TypeError, ValueError, msgspec.DecodeError:
+        return ""
+    return msgspec.json.encode({name: each for name, each in fields.items() if name not in _OF_SOURCE_LINES}).decode()
 
 
 def upgraded_local_facts(about: Mapping[str, Any]) -> dict[str, Any]:

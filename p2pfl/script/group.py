@@ -14,7 +14,6 @@ from types import TracebackType
 from typing import Any, Self
 
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.group.calls.round_calls import SourceLine, calling_line
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.launched import Launched
@@ -255,7 +254,7 @@ class Group:
 
         Raises InvalidTree if the pytree differs from the others' in its names, shapes or types.
         """
-        return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
+        return await self._call(TreeCall("start_from", tree, 1, name))
 
     async def average[TreeT](
         self, tree: TreeT, weight: float | None = None, *, name: str = "", bits: int = 32
@@ -266,8 +265,9 @@ class Group:
         since only a ratio's own denominator as the weight hides its counts. For other calls, the default is 1.
 
         With `weight=0`, this member adds nothing, which under masks needs `may_be_left_out`. `name` tells calls with
-        pytrees of the same shapes apart. If this member has missed the step, it gets a result of this same call without
-        its value; see `counted`.
+        the same keys and shapes apart; a round may have only one of them without a name. If this member has missed the
+        step, it gets the others' result; see `counted`. A call that has no result in its round returns NaN, or 0 for a
+        sum, and has no `contributors`.
 
         `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result is
         then quantized with stochastic rounding, which adds noise but no bias. Running statistics and small tensors stay
@@ -278,17 +278,14 @@ class Group:
         is made again by the same members; it raises SumLost if one of them is left out. Do not pass the same values
         again then: the difference between two sums could show one member's.
         """
-        return await self._call(_mean_call(tree, weight, name, calling_line(), bits))
+        return await self._call(_mean_call(tree, weight, name, bits))
 
     async def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         """The sum over the members that take part in this step. Integers are exact. See `average`."""
-        return await self._call(TreeCall("sum", tree, 1, name, calling_line()))
+        return await self._call(TreeCall("sum", tree, 1, name))
 
     async def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
-        """Check the arguments of a call, and make it.
-
-        Each public method finds the script's line itself, since `calling_line` looks exactly one frame above it.
-        """
+        """Check the arguments of a call, and make it."""
         entry = self._open_entry()
         weight = checked_weight(asked.weight)
         name = checked_name("name", asked.name)
@@ -473,10 +470,10 @@ class Group:
         return f"<Group of {len(self.members)} members at step {self.step}>"
 
 
-def _mean_call[TreeT](tree: TreeT, weight: float | None, name: str, line: SourceLine, bits: int) -> TreeCall[TreeT]:
+def _mean_call[TreeT](tree: TreeT, weight: float | None, name: str, bits: int) -> TreeCall[TreeT]:
     if weight is None:
-        return TreeCall("average", tree, 1, name, line, bits, lacks_weight=True)
-    return TreeCall("average", tree, weight, name, line, bits)
+        return TreeCall("average", tree, 1, name, bits, lacks_weight=True)
+    return TreeCall("average", tree, weight, name, bits)
 
 
 def _checked_sites(sites: int | None) -> int:
@@ -549,13 +546,13 @@ class BlockingGroup:
         self._thread.run(self._group.finish)
 
     def start_from[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
-        return self._call(TreeCall("start_from", tree, 1, name, calling_line()))
+        return self._call(TreeCall("start_from", tree, 1, name))
 
     def average[TreeT](self, tree: TreeT, weight: float | None = None, *, name: str = "", bits: int = 32) -> TreeT:
-        return self._call(_mean_call(tree, weight, name, calling_line(), bits))
+        return self._call(_mean_call(tree, weight, name, bits))
 
     def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
-        return self._call(TreeCall("sum", tree, 1, name, calling_line()))
+        return self._call(TreeCall("sum", tree, 1, name))
 
     def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         return self._thread.run(lambda: self._group._call(asked))

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from p2pfl import InvalidTree, P2pflError
-from p2pfl.group.calls.round_calls import calling_line
 from tests.group.members import Hosts, consenting
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -22,12 +21,12 @@ LOSS, ACCURACY, NAMED = (2.0, ""), (0.5, ""), (0.5, "accuracy")
 async def test_single_numbers_are_pooled_whatever_their_types(masked):
     async def pool(group, number):
         assert await group.average([0, 0.5, 0.5, 0.5][number], weight=1) == 0.375
-        assert await group.average(int(number == 0), weight=1) == 0.25
+        assert await group.average(int(number == 0), name="share") == 0.25
         assert await group.sum([0, 0, 1, 0.5][number]) == group.latest == 1.5
-        assert await group.sum(2**60 + number) == 2**62 + 6
-        assert repr(await group.average(2 * number, weight=1)) == "3"
+        assert await group.sum(2**60 + number, name="large") == 2**62 + 6
+        assert repr(await group.average(2 * number, name="whole")) == "3"
         own = HALF if number else 0.0
-        assert repr(await group.average(own, weight=1)) == repr(type(own)(0.375))
+        assert repr(await group.average(own, weight=1, name="single")) == repr(type(own)(0.375))
         assert (await group.average({"w": np.ones(2), "step": number}, weight=1))["step"] in (1, 2)
         assert (await group.average({"w": np.ones(2), "loss": number and 0.5}, weight=1))["loss"] == 0.375
 
@@ -100,22 +99,10 @@ async def test_without_masks_a_further_call_raises_too(count, overlap):
             await group.average(2.0, weight=1)
             if number == 0:
                 with pytest.raises(P2pflError, match="same calls"):
-                    await group.average(0.5, weight=1)
+                    await group.average(0.5, weight=1, name="further")
         await group.sum(1)
 
     assert await Hosts(count, masked=False).run(script) == [None] * count
-
-
-@consenting
-async def test_a_site_that_has_left_out_one_of_a_list_of_metrics_raises_in_the_next_round():
-    async def script(group, number):
-        async for each in group.rounds(np.zeros(2), 3):
-            await each.average()
-            for metric in [2.0] if number == 1 else [2.0, 0.5]:
-                assert await group.average(metric, weight=1) == metric
-
-    outcomes = await Hosts(5).run(script)
-    assert isinstance(outcomes.pop(1), InvalidTree) and outcomes == [None] * 4
 
 
 @consenting
@@ -134,33 +121,25 @@ async def test_the_others_wait_for_a_site_with_swapped_calls_until_it_is_mended(
         loss, accuracy, pooled = 2.0, 0.5, []
         async for each in group.rounds(np.zeros(2), 2):
             await each.average()
-            pooled.append((await group.average(loss, weight=1), await group.average(accuracy, weight=1)))
+            mean = await group.average(loss, weight=1, name="loss")
+            pooled.append((mean, await group.average(accuracy, weight=1, name="accuracy")))
         return pooled
 
     async def swapped(group, number):
         loss, accuracy = 2.0, 0.5
         async for each in group.rounds(np.zeros(2), 2):
             await each.average()
-            await group.average(accuracy, weight=1)
-            await group.average(loss, weight=1)
+            await group.average(accuracy, weight=1, name="accuracy")
+            await group.average(loss, weight=1, name="loss")
 
     hosts = Hosts(4, tmp_path)
     for number in range(3):
         hosts.start(number, usual)
-    with pytest.raises(InvalidTree, match="another order"):
+    with pytest.raises(InvalidTree, match="accuracy"):
         await hosts.start(3, swapped)
     await asyncio.sleep(300)
     hosts.start(3, usual)
     assert await hosts.outcomes() == [[(2, 0.5)] * 2] * 4
-
-
-def test_the_marks_of_a_call_do_not_depend_on_its_numbers():
-    def pool(_):
-        return calling_line().marks.own[0]
-
-    rows = 1
-    assert pool(412) == pool(7)
-    assert pool(rows + 412) == pool(rows + 7) != pool(7)
 
 
 @consenting

@@ -1,13 +1,13 @@
-"""A call never gets the result of another, also if rounds make different calls."""
+"""A call never gets the result of another call or round, also if rounds make different calls."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 
 import numpy as np
 import pytest
 
-from p2pfl import SumLost, TooFewMembers
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.status.notices import MeanLost
@@ -15,7 +15,7 @@ from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 ACCURACY, LOSS = 7.0, 2.0
-STYLES = pytest.mark.parametrize("style", ["lines", "helper", "names"])
+STYLES = pytest.mark.parametrize("style", ["keys", "one name", "names"])
 
 
 class Pooling:
@@ -23,36 +23,29 @@ class Pooling:
 
     def __init__(self, style, evaluated, event, overlap=False):
         self.style, self.evaluated, self.event, self.overlap = style, evaluated, event, overlap
-        self.lost = []
+        self.missed = []
 
-    def name(self, value):
-        return {"names": str(value), "one name": "metric"}.get(self.style, "")
-
-    async def pooled(self, group, value):
-        return await group.average(value, weight=1, name=self.name(value))
+    async def pool(self, group, round, metric, weight=1):
+        """Each round has other values, so that no result can pass for another round's."""
+        key = str(metric) if self.style == "keys" else "value"
+        name = {"names": str(metric), "one name": "metric"}.get(self.style, "")
+        value = metric + 10 * round
+        pooled = (await group.average({key: value}, weight=weight, name=name))[key]
+        if group.contributors:
+            assert pooled == value
+        else:
+            assert math.isnan(pooled)
+            self.missed.append((round, metric))
 
     async def __call__(self, group, number):
-        is_direct = self.style == "lines"
         async for each in group.rounds({"w": np.zeros(16)}, 10, overlap=self.overlap):
             await asyncio.sleep(5)
             each.state["w"] += 1
             await self.event(group, number, each.number)
             await each.average()
-            try:
-                if each.number == self.evaluated:
-                    accuracy = await (group.average(ACCURACY, weight=1) if is_direct else self.pooled(group, ACCURACY))
-                    assert accuracy == ACCURACY
-            except (SumLost, TooFewMembers) as error:
-                self.note(ACCURACY, error)
-            try:
-                loss = await (group.average(LOSS, weight=1) if is_direct else self.pooled(group, LOSS))
-                assert loss == LOSS
-            except SumLost as error:
-                self.note(LOSS, error)
-
-    def note(self, value, error):
-        assert self.style == "names" or "name=" in str(error)
-        self.lost.append(value)
+            if each.number == self.evaluated:
+                await self.pool(group, each.number, ACCURACY)
+            await self.pool(group, each.number, LOSS)
 
 
 async def lose(real):
@@ -69,15 +62,15 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
 
     script = Pooling(style, 2, dawdle)
     assert await Hosts(4).run(script) == [None] * 4
-    assert script.lost == []
+    assert script.missed == []
 
 
 @consenting
 @pytest.mark.costly
 @pytest.mark.pairings
-@pytest.mark.parametrize("style", ["lines", "helper", "one name", "names"])
+@STYLES
 @pytest.mark.parametrize("evaluated", [0, 2])
-async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_error(style, evaluated):
+async def test_a_member_that_was_cut_off_gets_the_result_of_its_round_or_none(style, evaluated):
     async def cut_off(group, number, round):
         if (number, round) == (3, evaluated):
             hosts.network.split(lambda peer_id: peer_id == group.node.id)
@@ -87,7 +80,9 @@ async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_er
     hosts = Hosts(4)
     script = Pooling(style, evaluated, cut_off)
     assert await hosts.run(script) == [None] * 4
-    assert script.lost == ([] if style == "names" else [ACCURACY])
+    # The group keeps the latest result for each name and each repetition of it, and also counts unnamed calls so.
+    replaced = {"keys": [], "one name": [ACCURACY], "names": [LOSS]}[style]
+    assert script.missed == [(evaluated, metric) for metric in replaced]
 
 
 @pytest.mark.costly
@@ -103,7 +98,7 @@ async def test_no_call_gets_another_ones_result_after_a_lost_mean(style, evaluat
     script = Pooling(style, evaluated, spoil)
     assert await hosts.run(script) == [None] * 3
     assert hosts.told(MeanLost) == [MeanLost(2)] * 3
-    assert script.lost == [] or style == "helper"
+    assert script.missed == []
 
 
 @consenting
@@ -120,13 +115,13 @@ async def test_no_call_gets_another_ones_result_in_the_round_after_the_finish(st
             return
         async for each in group.rounds({"w": np.zeros(16)}, 10):
             await each.average(weight=0)
-            await group.average(LOSS, weight=0, name=script.name(LOSS))
+            await script.pool(group, each.number, LOSS, weight=0)
             await asyncio.sleep(1)
             await finish(group, number, each.number)
 
     script = Pooling(style, 2, finish)
     assert await Hosts(4).run(finishing_late) == [None] * 4
-    assert script.lost.count(ACCURACY) == 3
+    assert sorted(script.missed) == [(2, LOSS)] * 3 + [(2, ACCURACY)] * 3
 
 
 async def test_after_a_lost_fragment_a_restarted_member_makes_the_same_calls_as_the_others(tmp_path, monkeypatch):
@@ -148,7 +143,7 @@ async def test_after_a_lost_fragment_a_restarted_member_makes_the_same_calls_as_
     assert await hosts.outcomes() == [None] * 3
 
 
-async def test_members_that_have_just_restarted_know_the_calls_by_their_lines(tmp_path, monkeypatch):
+async def test_members_that_have_just_restarted_make_the_calls_after_a_lost_mean(tmp_path, monkeypatch):
     async def wait_for_restart(group, number, round):
         if round == 2 and len(waiting) < 3:
             waiting.append(number)
@@ -156,7 +151,7 @@ async def test_members_that_have_just_restarted_know_the_calls_by_their_lines(tm
 
     waiting = []
     hosts = Hosts(3, tmp_path)
-    script = Pooling("lines", 2, wait_for_restart)
+    script = Pooling("keys", 2, wait_for_restart)
     for number in range(3):
         hosts.start(number, script)
     await until(lambda: len(waiting) == 3)

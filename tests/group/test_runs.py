@@ -65,17 +65,15 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
     assert outcomes == [([0, 100], 103)] * 3 and isinstance(error, UserError) and "name=" in str(error)
 
 
-@pytest.mark.costly(but=["names0-5.5"])
-@pytest.mark.pairings
+@pytest.mark.costly(but=["5.5"])
 @pytest.mark.parametrize("delay", [5.5, 21, 22])
-@pytest.mark.parametrize("names", [("", ""), ("actor", "critic")])
-async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
+async def test_a_latecomer_never_mixes_two_named_trees_of_one_shape(delay):
     async def program(group, number):
         first, second = 1.0, 100.0
         while group.step < delay + 8:
             await asyncio.sleep(2)
-            first = await group.average(first, weight=1, name=names[0])
-            second = await group.average(second, weight=1, name=names[1])
+            first = await group.average(first, weight=1, name="actor")
+            second = await group.average(second, weight=1, name="critic")
         return first, second, len(group.contributors)
 
     hosts = Hosts(3, may_be_left_out=True)
@@ -83,11 +81,7 @@ async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
         hosts.start(number, program)
     await asyncio.sleep(delay)
     hosts.start(3, program)
-    *outcomes, late = await hosts.outcomes()
-    if names[0]:
-        assert [*outcomes, late] == [(1, 100, 4)] * 4
-    else:
-        assert outcomes == [(1, 100, 3)] * 3 and isinstance(late, InvalidTree) and "name=" in str(late)
+    assert await hosts.outcomes() == [(1, 100, 4)] * 4
 
 
 @pytest.mark.costly(but=["3-victims2-mean"])

@@ -474,3 +474,24 @@ def test_a_class_name_means_one_thing() -> None:
     )
     in_programs_of_users = {"FederatedCallback", "Member", "Model"}
     assert {name for name, count in names.items() if count > 1} == in_programs_of_users
+
+
+FRAME_ATTRIBUTES = {"_getframe", "_current_frames", "f_back", "f_code", "f_locals", "tb_frame", "cr_frame", "gi_frame"}
+READERS_OF_CODE = {"ast", "dis", "linecache", "tokenize", "traceback"}
+INSPECTIONS = re.compile(r"gc\.get_|inspect\.\w*(frame|source|stack|trace)")
+
+
+@pytest.mark.smoke
+def test_no_result_depends_on_frames_the_heap_or_source_text() -> None:
+    """These folders decide what is computed and what leaves a site, and such evidence is only ever a guess."""
+    found = []
+    for module in MODULES:
+        if module.folder not in ("sums", "group", "consensus"):
+            continue
+        used = {name for name, _, _ in module.imports}
+        used |= {ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute)}
+        for name in used:
+            parts = name.split(".")
+            if parts[0] in READERS_OF_CODE or parts[-1] in FRAME_ATTRIBUTES or INSPECTIONS.match(name):
+                found.append((module.name, name))
+    assert not found

@@ -119,3 +119,20 @@ def test_baselines_and_restart_checks_need_the_same_weights_as_their_run(topolog
     refusals = []
     simulate(lambda: refusals.append(without_weights()), topology, baselines=True, check_restart=True)
     assert len(refusals) > 7 and refusals == [refusals[-1]] * len(refusals)
+
+
+@pytest.mark.parametrize("topology", ["peers", "star", "ring"])
+def test_a_rounds_second_unnamed_call_of_one_shape_is_refused(topology):
+    def site():
+        with p2pfl.Group() as group:
+            metrics = {"loss": 2.0, "accuracy": 0.5} if group.index else {"accuracy": 0, "loss": 2.0}
+            for round in group.rounds(np.zeros(2), 2):
+                round.state = round.state + 1 + group.index
+                round.average()
+                first, second = metrics.values()
+                group.average(first, weight=1)
+                with pytest.raises(p2pfl.InvalidTree, match="name="):
+                    group.average(second, weight=1)
+            return group.step
+
+    assert simulate(site, topology).results == [4] * 3

@@ -87,11 +87,6 @@ class CallChoice:
         return self._callers[self.call]
 
     @property
-    def is_ambiguous(self) -> bool:
-        """Whether a member makes the next call from several lines in turn; see StepResult."""
-        return any(report.status.is_ambiguous for report in self.callers.values())
-
-    @property
     def meanings(self) -> dict[str, str]:
         """The meanings for the terms of a new loop.
 
@@ -104,11 +99,6 @@ class CallChoice:
             if terms is not None and call.layout == self.call.layout:
                 found |= terms.meanings
         return found
-
-    @property
-    def confused(self) -> list[Peer]:
-        """The members that cannot know for which of several trees the next call stands."""
-        return [peer for peer, report in self.callers.items() if self.is_ambiguous and report.status.has_jumped]
 
     @property
     def mistaken(self) -> list[Peer]:

@@ -115,9 +115,6 @@ class GroupStep:
     layout: TreeLayout
     calls: dict[Peer, str]  # their tickets, in the order of the seats
     terms: LoopTerms | None = None  # of the loop that they begin
-    is_ambiguous: bool = False
-    origin: str = ""
-    """For these two, see StepResult."""
     is_repeated: bool = False
     """Whether its members have promised to add only among themselves; see repeats.py."""
 
@@ -339,9 +336,7 @@ class StepMaker:
         return StepResult(
             call=step.call,
             seats=outcome.seats,
-            is_ambiguous=step.is_ambiguous,
             loop=loop,
-            origin=step.origin,
             layout=step.layout.encoded,
             content=outcome.content,
             velocity=outcome.velocity,

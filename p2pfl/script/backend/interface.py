@@ -44,6 +44,8 @@ class RoundMean(NamedTuple):
     and the next `round_after` gives the same round again, unless the others have made the mean meanwhile."""
     is_withdrawn: bool = False
     """Whether this site had a weight, and has taken its update out of the sum, as an outlier does."""
+    is_lost: bool = False
+    """Whether the mean is lost in a course. That asks for the round again itself, and `model` is the one before."""
 
 
 class StartJudge(Protocol):

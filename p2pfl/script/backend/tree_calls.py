@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.group.calls.identity import Operation
-from p2pfl.group.calls.round_calls import SourceLine
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.counts import MOST_RATIOS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout
+from p2pfl.sums.trees.numbers import widened
 from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.system.offload import offload
 
-__all__ = ["SECOND_CALL", "ReadOnce", "TreeCall", "copy_tree", "read_at_once"]
+__all__ = ["SECOND_CALL", "ReadOnce", "TreeCall", "UnnamedCalls", "copy_tree", "read_at_once"]
 
 SECOND_CALL = "another call of this group is under way; await it first, or put both pytrees into one dict"
 
@@ -28,7 +28,6 @@ class TreeCall[TreeT](NamedTuple):
     tree: TreeT
     weight: float
     name: str
-    line: SourceLine
     bits: int = WIDE_BITS
     has_changed_model: Callable[[], Awaitable[bool]] | None = None
     """See `GroupRounds.has_changed_model`. None before the first loop."""
@@ -53,6 +52,28 @@ class TreeCall[TreeT](NamedTuple):
         if self.has_changed_model is None or not curves or not weight:
             return False
         return await self.has_changed_model()
+
+
+class UnnamedCalls:
+    """Refuses a round's second unnamed call of one shape. Sites that made the two in another order would mix them."""
+
+    def __init__(self) -> None:
+        self._made: set[tuple[Operation, str]] = set()  # in this round, with the digests of their layouts
+
+    def begin_round(self) -> None:
+        self._made.clear()
+
+    def note(self, asked: TreeCall[Any], layout: TreeLayout) -> None:
+        """Record a call of the present round. Raises InvalidTree."""
+        if asked.name:
+            return
+        kind = asked.operation, widened(layout).digest  # single numbers are pooled whatever their types
+        if kind in self._made:
+            raise InvalidTree(
+                f"this round has a second group.{asked.operation} with the same keys and shapes and no name, so the "
+                "sites could mix the two up; give each a name, as in name='loss', or pool both in one dict"
+            )
+        self._made.add(kind)
 
 
 class ReadOnce[TreeT]:

@@ -23,7 +23,7 @@ from p2pfl.group.calls.results import LoopTerms, StepResult
 from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Event, Note
-from p2pfl.script.backend.interface import GlobalModel, LoopBackend
+from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
 from p2pfl.script.backend.models import frozen_digest
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
@@ -437,17 +437,27 @@ class GroupRounds[ModelT]:
             elif mean.model is None and not weight and self._settings.is_endless:
                 self._enter(RoundLost(number))  # its training is dropped, so it repeats the round from the global model
             elif mean.model is None:
-                # `_repeat` needs the trained weights, which the load below replaces.
+                # `_repeat` needs the trained weights, which the rest of the round may change.
                 self._enter(RoundLost(number, self._flat().content))
             else:
                 self._checks.check_model(mean.model.content)
         # If the loop was closed during the wait, the model belongs to the script again.
         if not isinstance(self._phase, LoopClosed):
-            # After a lost mean, the rest of the round sees the last global model. A pooled loss would otherwise be that
-            # of the members' own models, and a script could stop on it.
-            self._load(mean.model or self._backend.common)
+            self._load_after(mean)
         is_bad = is_bad or mean.is_withdrawn
         return RoundEnd(mean.is_counted, is_bad or not weight, mean.is_deferred, is_bad)
+
+    def _load_after(self, mean: RoundMean) -> None:
+        """Give the script its model for the rest of the round.
+
+        After a lost mean, that is its own. The last global model would repeat the pooled loss of the round before, and
+        a script could stop on that. But a service publishes the model that it gets, so it always gets a global one.
+        """
+        is_lost = mean.model is None or mean.is_lost
+        own = self._flat().content if is_lost and not self._settings.is_endless else None
+        self._load(mean.model or self._backend.common)
+        if own is not None:
+            self._put(own)
 
     def weight_of_call(self, read: Callable[[], FlatTree[Any]], weight: float) -> float:
         """The weight with which the script's pooled value is added, within this loop or after it."""

@@ -47,7 +47,6 @@ class OwnDeferral:
 
     def begin(self, round: int) -> None:
         self.round = round
-        self._program.note_deferral(round)
         self._report.tell(deferred_round=round, abstains=False)
 
     def repeat(self) -> int | None:

@@ -115,7 +115,7 @@ class CourseLoop:
 
         # A lost mean.
         self._trained: SiteModel | None = None  # The script trains that round further from these weights of its own.
-        self._is_first_mean_lost = False  # It was lost before a restart, and the others wait in a call after it.
+        self._last_loss: int | None = None  # This is the latest round whose mean this process has seen lost.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
         self._last_counted: int | None = (
@@ -241,7 +241,7 @@ class CourseLoop:
         await self._program.cancelled_mean.resume()
         repeated = self._deferral.repeat()
         if repeated is not None:
-            self._program.names.begin_round()
+            self._program.begin_round()
             return repeated
         # The last round ends before the wait. The others' calls in it would wait for this script otherwise.
         if last is not None:
@@ -302,7 +302,8 @@ class CourseLoop:
         if repeated is not None:
             self._training = None  # It stays open, and is the next one after the repeated round.
             first = repeated
-        self._report.tell(place=ScriptPlace(ScriptStage.LOOP), first_round=first, joins=False)
+        is_lost = repeated == self.common.rounds and not self._is_replay  # Any other repeated round has its mean.
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP), first_round=first, joins=False, returns_to_loss=is_lost)
         return first
 
     async def _go_back(self) -> int | None:
@@ -318,17 +319,14 @@ class CourseLoop:
         has_begun = self.common.rounds > 0 or self._program.lost_round == 0
         if not has_begun or not self._course.is_in_step or self._home.facts.has_left:
             return None
-        last = self.common.rounds - 1  # The calls after a lost first mean have the round -1.
-        is_needed = await ask_if_needed(self._program, last)
-        self._is_first_mean_lost = is_needed and last < 0
-        return max(last, 0) if is_needed else None
+        return await ask_if_needed(self._program, self.common.rounds - 1)
 
     def _begin_round(self, number: int) -> None:
         self._round = number
         self._misses.begin_round()
         self._program.lost_round = None
         self._report.move_to(ScriptPlace(ScriptStage.LOOP, number))
-        self._program.names.begin_round()
+        self._program.begin_round()
 
     def note_loaded(self, model: GlobalModel) -> None:
         """Bind the script's masked pooled calls to the global model that it has now; see received.py."""
@@ -457,7 +455,7 @@ class CourseLoop:
             await self._check_share(before, record, sent.weight)
         await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
         self._raise_if_short()
-        return RoundMean(self.common, is_counted, is_withdrawn=sent.is_withdrawn)
+        return RoundMean(self.common, is_counted, is_withdrawn=sent.is_withdrawn, is_lost=outcome.is_lost)
 
     async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
         self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
@@ -490,8 +488,8 @@ class CourseLoop:
         if model is None:
             return None
         is_lost = self._program.lost_round == self._round == model.rounds and model is not self._final.model
-        is_void = is_lost or self._is_first_mean_lost or self._seat.meeting.is_cut(self._round)
-        self._is_first_mean_lost = False
+        is_lost |= self._report.told.returns_to_loss
+        is_void = is_lost or self._seat.meeting.is_cut(self._round)
         record = MeanRecord()
         if not (is_void or self._program.shortage):
             record = await self._updates.fetch_record(self._round, sent)
@@ -549,10 +547,17 @@ class CourseLoop:
         if self._course.is_in_step:  # A straggler gets its own round's results, and adds nothing to a later one's.
             round = min(round, self._round)
         place = ScriptPlace(ScriptStage.LOOP, round, is_after_mean=True)
-        if outcome.is_void:  # The loaded model is that of the round before, and `move_to` would not go back there.
-            self._report.tell(place=place)
-        else:
+        if not outcome.is_void:
             self._report.move_to(place)
+            return
+        # An endless loop has the last global model again, and a second sum of its metrics would show who is gone. After
+        # a round's second loss, the calls would get their results from after the first.
+        has_calls = outcome.is_lost and not self._settings.is_endless and self._last_loss != self._round
+        self._program.is_round_void = not has_calls
+        if outcome.is_lost:
+            self._last_loss = self._round
+        # The place is in the round before, and `move_to` would not go back there.
+        self._report.tell(place=place.after_loss if has_calls else place, returns_to_loss=False)
 
     async def _check_share(self, before: SiteModel, record: MeanRecord, weight: float) -> None:
         after = self.common

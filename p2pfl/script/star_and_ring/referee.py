@@ -111,15 +111,18 @@ class LoopReferee:
         present = self._places.present
         joiners = [seat for seat, each in present.items() if each.told.joins and each.told.place.half == place.half]
         for seat in joiners:
-            self._tell(seat, "repeat")
+            self._tell(seat, "repeat lost" if place.is_after_loss else "repeat")
         return bool(joiners)
 
     def _is_round_over(self, place: ScriptPlace) -> bool:
         """Whether no site will make a further call after the mean of a round."""
         if self._meeting.home.facts.has_left:  # The whole run is over.
             return True
+        staying = [each.told for each in self._places.present.values() if not each.told.exit]
+        if any(told.place.half == place.half and told.place.is_after_loss for told in staying):
+            place = place.after_loss
         # One script that has passed all calls shows that each has a result. One that has left may have skipped some.
-        if any(each.told.place >= place.beyond and not each.told.exit for each in self._places.present.values()):
+        if any(told.place >= place.beyond and not told.returns_to_loss for told in staying):
             return True
         # A process that has not run that round comes to none of its calls by itself.
         reports = self._places.present.items()

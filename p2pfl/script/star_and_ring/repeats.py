@@ -86,8 +86,11 @@ def _as_state(round: int, asks: OptimizerAsks) -> tuple[State, dict[str, object]
     return correction.drift, about
 
 
-async def ask_if_needed(program: CourseProgram, round: int) -> bool:
-    """Ask the adder whether a pooled call after the mean of this round needs this site, and wait for the answer."""
+async def ask_if_needed(program: CourseProgram, round: int) -> int | None:
+    """Ask the adder whether a pooled call needs this site. Returns the round to run for that call, if any.
+
+    It is this `round`, whose mean is the latest, or the next one if that has lost its mean.
+    """
     seat = program.seat
     report = program.report
     report.tell(place=ScriptPlace(ScriptStage.LOOP, round, is_after_mean=True), joins=True)
@@ -97,4 +100,6 @@ async def ask_if_needed(program: CourseProgram, round: int) -> bool:
             await seat.until(lambda: report.verdict or seat.missed.is_over, GRACE_SECONDS)
             if seat.missed.is_over or not seat.node.peers:  # No verdict can come then, and nobody waits for this site.
                 break
-    return report.verdict == "repeat"
+    if report.verdict == "repeat lost":
+        return round + 1
+    return round if report.verdict == "repeat" else None

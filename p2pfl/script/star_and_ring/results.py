@@ -51,7 +51,7 @@ class ScriptResults:
         return found if found is not None and found.place == place else None
 
     def for_straggler(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
-        """The result at a place. If that is forgotten, it is the latest of the same call, as among peers."""
+        """The result at a place. If that is forgotten, a later round's shows that the call must not be made again."""
         if (found := self.at(place, call)) is not None:
             return found
         latest = self.latest(place, call)
@@ -101,6 +101,8 @@ class ScriptResults:
         self.step += 1
         if numbers:
             round = place.round + 1 if place.is_in_round else None
+            if place.is_after_loss:
+                round = place.round + 2
             result = PooledResult(
                 self.step,
                 int(place.stage),

@@ -207,7 +207,7 @@ class Whereabouts:
         if told.awaits_model and told.place < place and not place.is_in_round:
             return "downloads"  # the final model reaches it, even if its edge server has made it miss rounds
         is_there = told.place == place and told.call is not None
-        if told.place > place or is_there or told.deferred_round == place.round or self._given_up.get(seat) is heard:
+        if told.is_past(place) or is_there or told.deferred_round == place.round or self._given_up.get(seat) is heard:
             return "stays out"
         if not place.is_in_round:
             return "works"

@@ -125,7 +125,8 @@ class AbsenceTrial:
         except p2pfl.SumLost:
             assert self.consenting or site not in self.founders, "a pooled call is lost, and nobody was left out"
         else:
-            assert frozenset(each for each in self.hosts.identities if total >> each & 1) in self.sums
+            inside = frozenset(each for each in self.hosts.identities if total >> each & 1)
+            assert inside in self.sums if group.contributors else total == 0
 
     @property
     def adding(self):

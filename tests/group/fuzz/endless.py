@@ -87,7 +87,7 @@ class EndlessTrial(AbsenceTrial):
             assert np.isnan(result).all() and not group.counted
         else:
             made_in = self.checked_round(group, name, result)
-            assert made_in == round or not group.counted
+            assert made_in == round
 
     def checked_round(self, group, call, result):
         """Compare a result with the mean over its contributors. Returns the round in which it was made."""

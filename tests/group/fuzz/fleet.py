@@ -144,10 +144,15 @@ class Fleet:
         if site.edit == "no loss":
             return
         if site.edit == "accuracy first":
-            self._check_metric(site, base, -await group.average(accuracy, weight=1, name="accuracy" * self.has_names))
-        self._check_metric(site, base, await group.average(loss, weight=1, name="loss" * self.has_names))
+            self._check_metric(site, base, -await self._pooled(group, "accuracy", accuracy))
+        self._check_metric(site, base, await self._pooled(group, "loss", loss))
         if site.edit == "accuracy last":
-            self._check_metric(site, base, -await group.average(accuracy, weight=1, name="accuracy" * self.has_names))
+            self._check_metric(site, base, -await self._pooled(group, "accuracy", accuracy))
+
+    async def _pooled(self, group, name, value):
+        if self.has_names:
+            return await group.average(value, weight=1, name=name)
+        return (await group.average({name: value}, weight=1))[name]
 
     # -- the checks --------------------------------------------------------------------------------------------------
 
@@ -165,8 +170,8 @@ class Fleet:
         if site.group.counted:
             inside = self._contributors(site)
             assert math.isclose(mean, base + inside.mean(), abs_tol=1e-3), f"{mean} is a wrong mean of {inside}"
-        elif mean < 1000:  # nobody compares the source of a call that gets a stored result
-            assert self._has_edits and not self.has_names, f"{mean} is of another call, at {site}"
+        else:
+            assert mean >= 1000 if site.group.contributors else math.isnan(mean), f"{mean} is another call's, at {site}"
 
     def check_agreement(self):
         """All members have the run's size, and tell one past."""

@@ -159,27 +159,24 @@ class Script:
         value[:, self.member] = call.token, 1 + metric.place, 1 + self.round * self.plan.has_rounds
         with suppress(p2pfl.SumLost):
             async with self.perhaps_cancelled():
-                total = await self.sum_from_own_line(metric, value)
+                total = await self.summed(metric, value)
+                if not self.group.contributors:
+                    assert not total.any() and not self.group.counted
+                    return
                 self.note_result(call, total.tolist())
                 self.check_total(metric, call, total)
 
-    async def sum_from_own_line(self, metric, value):
-        """The two lines are alike on purpose: one line that pools different quantities would need names."""
-        add = self.helper if self.plan.has_helper else self.group.sum
-        if metric.place == 0:
-            return await add(value, name=metric.name)
-        return await add(value, name=metric.name)
-
-    async def helper(self, value, name):
-        return await self.group.sum(value, name=name)
+    async def summed(self, metric, value):
+        """A metric without a name is known by its key."""
+        key = f"metric {metric.place}"
+        return (await self.group.sum({key: value}, name=metric.name))[key]
 
     def check_total(self, metric, call, total):
         tokens, places, rounds = total
         inside = np.flatnonzero(tokens)
         assert set(places[inside]) == {1 + metric.place}, "calls are mixed"
         assert len(set(rounds[inside])) == 1, "rounds are mixed"
-        may_be_old = self.orders.is_ending or self.orders.leaving or self.group._entry.program.history.is_mean_lost
-        assert rounds[inside[0]] > self.round * self.plan.has_rounds or may_be_old, "an old result"
+        assert not self.plan.has_rounds or rounds[inside[0]] == 1 + self.round, "a result of another round"
         assert self.group.counted == (tokens[self.member] == call.token)
         assert set(self.group.contributors) <= {self.identities[member].peer_id for member in inside}
 

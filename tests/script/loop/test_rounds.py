@@ -291,11 +291,11 @@ async def test_a_lost_mean_is_repeated_with_further_training(monkeypatch):
     once(monkeypatch, MaskedSum, "_reveal", kill_two)
     assert await hosts.outcomes() == [3] * 3
     assert hosts.told(MeanLost) == [MeanLost(1)] * 3
-    assert [loss for _, round, at, loss, _ in program.log if (round, at) == (1, "evaluated")] == [1] * 3 + [3] * 3
+    assert [loss for _, round, at, loss, _ in program.log if (round, at) == (1, "evaluated")] == [2] * 3 + [3] * 3
 
 
 @consenting
-async def test_after_a_lost_mean_the_metrics_of_the_same_model_are_not_added_again(monkeypatch):
+async def test_after_a_lost_mean_the_calls_are_made_anew_among_those_that_are_left(monkeypatch):
     async def kill_two(go_on):
         for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
             await hosts.kill(number)
@@ -309,7 +309,7 @@ async def test_after_a_lost_mean_the_metrics_of_the_same_model_are_not_added_aga
                 once(monkeypatch, MaskedSum, "_reveal", kill_two)
             await each.average()
             for _ in range(2):
-                await group.sum(number + each.state["w"])
+                await group.sum(number + each.state["w"], name="score")
                 seen.append((len(group.contributors), group.counted))
         return seen
 
@@ -317,7 +317,7 @@ async def test_after_a_lost_mean_the_metrics_of_the_same_model_are_not_added_aga
     for number in range(5):
         hosts.start(number, program)
     await until(lambda: len(hosts.tasks) == 3)
-    assert await hosts.outcomes() == [[(5, True)] * 2 + [(5, False)] * 2 + [(3, True)] * 2] * 3
+    assert await hosts.outcomes() == [[(5, True)] * 2 + [(3, True)] * 4] * 3
 
 
 async def test_a_change_that_was_being_revealed_is_not_added_again_after_a_restart_of_all(tmp_path, monkeypatch):

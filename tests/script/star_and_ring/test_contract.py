@@ -96,8 +96,11 @@ class Script:
         clock = asyncio.get_running_loop().time
         began = clock()
         total = await group.sum(number * np.eye(len(self.sites), dtype=np.int64)[group.index])
-        got = self.calls[key][group.index] = self.got(group, total, group.counted)
-        assert inside(total) == got.contributors and total.max() >= number, "an own value, or an earlier result"
+        got = self.got(group, total, group.counted)
+        assert inside(total) == got.contributors
+        if got.contributors:
+            assert total.max() >= number, "an own value, or an earlier result"
+            self.calls[key][group.index] = got
         if group.index == 2:
             self.spans[key] = began, clock()
 
@@ -283,7 +286,7 @@ def test_calls_keep_their_types_and_exact_integers(topology):
             mixed = {0: torch.tensor(1), 1: np.float32(0.5)}.get(group.index, 0)
             assert float(await group.average(mixed, weight=1)) == pytest.approx(1.5 / group.size)
             assert float(await group.sum(mixed)) == pytest.approx(1.5)
-            assert await group.average(int(group.index == 0), weight=1) == pytest.approx(1 / group.size)
+            assert await group.average(int(group.index == 0), name="share") == pytest.approx(1 / group.size)
 
     assert all(model is not None for model in Typed(topology, rounds=1).run())
 
@@ -297,7 +300,7 @@ def test_a_site_that_catches_the_error_of_a_further_call_trains_on(topology):
             if isinstance(key, int):
                 for each in [2.0, 0.5] if group.index == 3 else [2.0]:
                     try:
-                        seen[group.index, key, each] = await group.average(each, weight=1)
+                        seen[group.index, key, each] = await group.average(each, weight=1, name="metric")
                     except p2pfl.P2pflError as error:
                         seen[group.index, key, each] = error
 
@@ -369,6 +372,38 @@ def test_after_a_lost_mean_the_sites_train_further_from_their_own_weights(topolo
     monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
     assert np.allclose(Losing(topology, rounds=2).run(), [[0.25], [0.5]], atol=1e-5)
     assert "the mean of round 2 is lost" in caplog.text
+
+
+@only("peers", "star")
+@pytest.mark.parametrize("restarts", [False, True], ids=["all stay", "one restarts"])
+def test_the_calls_after_a_lost_mean_are_made_anew_on_the_sites_own_models(topology, restarts, monkeypatch, tmp_path):
+    is_due = []
+    pooled = defaultdict(list)
+
+    def close_reveals(self, close=Aggregator.close_reveals):
+        if is_due and is_due.pop():
+            raise AggregationAborted("too few shares have come")
+        close(self)
+
+    class Losing(Script):
+        async def train(self, group, round):
+            await super().train(group, round)
+            await asyncio.sleep(100)  # longer than a call waits for a site that has passed it
+            if (group.index, round.number) == (0, 1) and 1 not in self.means:
+                is_due.append(True)
+
+        async def pool(self, group, key, number):
+            if key == 1 and restarts and group.index == 3 and self.starts[3] == 1:
+                await asyncio.Future()
+            if key in (0, 1):
+                own = self.means[key][group.index].value
+                pooled[group.index].append(await group.sum(float(own[key].max()), name="largest mark"))
+
+    monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
+    script = Losing(topology, rounds=2, **(outage(tmp_path, "3,260,0", "3,270,1") if restarts else {}))
+    script.run()
+    assert script.starts[3] == 1 + restarts
+    assert pooled[0] == pytest.approx([1, 4, 2], abs=1e-4)  # the means have a quarter of each site's marks
 
 
 @everywhere

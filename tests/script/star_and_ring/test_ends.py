@@ -283,7 +283,7 @@ def test_a_call_that_the_others_skip_after_a_lost_mean_raises(monkeypatch):
         return pooled
 
     monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
-    with pytest.raises(p2pfl.SumLost, match="after the lost mean"):
+    with pytest.raises(p2pfl.InvalidTree, match="other calls"):
         p2pfl.simulate(site, nodes=4, settings=STAR)
 
 

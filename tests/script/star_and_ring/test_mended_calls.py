@@ -19,10 +19,11 @@ async def train(is_swapped):
             round.state += 1 + group.index
             await round.average()
             if is_swapped and group.index == 3:
-                await group.average(accuracy, weight=1)
-                await group.average(loss, weight=1)
+                await group.average(accuracy, weight=1, name="accuracy")
+                await group.average(loss, weight=1, name="loss")
             else:
-                pooled.append((await group.average(loss, weight=1), await group.average(accuracy, weight=1)))
+                mean = await group.average(loss, weight=1, name="loss")
+                pooled.append((mean, await group.average(accuracy, weight=1, name="accuracy")))
         return pooled, await group.sum(1)
 
 

@@ -28,42 +28,29 @@ class _Pooling(Script):
 
 
 class SwappedCalls(_Pooling):
-    error, phrase = InvalidTree, "another order"
+    error, phrase = InvalidTree, "accuracy"
 
     async def pool(self, group, loss, accuracy):
-        if self.is_culprit:
-            accuracy = await group.average(accuracy, weight=1)
-            loss = await group.average(loss, weight=1)
-        else:
-            loss = await group.average(loss, weight=1)
-            accuracy = await group.average(accuracy, weight=1)
+        metrics = [("loss", loss), ("accuracy", accuracy)]
+        for name, value in reversed(metrics) if self.is_culprit else metrics:
+            await group.average(value, weight=1, name=name)
 
 
 class SwappedAtTheFirstSite(SwappedCalls):
     culprits = (0,)
 
 
-class SwappedThroughAHelper(SwappedCalls):
+class SwappedKeys(SwappedCalls):
     async def pool(self, group, loss, accuracy):
-        async def pooled(value):
-            return await group.average(value, weight=1)
-
-        if self.is_culprit:
-            return await pooled(accuracy), await pooled(loss)
-        return await pooled(loss), await pooled(accuracy)
+        metrics = [{"loss": loss}, {"accuracy": accuracy}]
+        for each in reversed(metrics) if self.is_culprit else metrics:
+            await group.average(each, weight=1)
 
 
 class SwappedBeforeTheLoop(SwappedCalls):
     async def run(self, group):
         await self.goes_wrong()
         await self.pool(group, LOSS, ACCURACY)
-
-
-class ExtraCallFirst(SwappedCalls):
-    async def pool(self, group, loss, accuracy):
-        if self.is_culprit:
-            await group.average(accuracy, weight=1)
-        await group.average(loss, weight=1)
 
 
 class ExtraNamedCall(_Pooling):
@@ -85,44 +72,21 @@ class ExtraCallLast(_Pooling):
             await group.average(accuracy, weight=1)
 
 
-class OtherScriptsWithTheSameCalls(_Pooling):
+class ADictInAnotherOrder(_Pooling):
     async def pool(self, group, loss, accuracy):
-        if self.index % 2:
-            error, score = loss, accuracy
-            return await group.average(error, weight=1), await group.average(score, weight=1)
-        return await group.average(loss, weight=1), await group.average(accuracy, weight=1)
+        own = {"accuracy": accuracy, "loss": loss} if self.index % 2 else {"loss": loss, "accuracy": accuracy}
+        pooled = await group.average(own, weight=1)
+        return pooled["loss"], pooled["accuracy"]
 
 
-class CallsThroughAHelperAndInALoop(_Pooling):
+class CallsThatRepeatAName(_Pooling):
     async def pool(self, group, loss, accuracy):
-        async def pooled(value):
-            return await group.average(value, weight=1)
-
-        if self.index % 2:
-            return await pooled(loss), await pooled(accuracy)
-        return tuple([await group.average(each, weight=1) for each in (loss, accuracy)])
+        return tuple([await group.average(each, weight=1, name="metric") for each in (loss, accuracy)])
 
 
-class EachArmAddsToItsOwnTotal(_Pooling):
+class AnUnnamedMeanAndSum(_Pooling):
     async def pool(self, group, loss, accuracy):
-        own = (accuracy if self.index % 2 else loss) / 2
-        if self.index % 2:
-            treated = await group.sum(0.0)
-            control = await group.sum(own)
-        else:
-            treated = await group.sum(own)
-            control = await group.sum(0.0)
-        return treated, control
-
-
-class AStandInForAMissingValue(_Pooling):
-    async def pool(self, group, loss, accuracy):
-        own, nothing = loss / 4, 0.0
-        total = await group.sum(own)
-        own = accuracy / 2
-        if self.index % 2:
-            return total, await group.sum(nothing)
-        return total, await group.sum(own)
+        return await group.average(loss, weight=1), await group.sum(accuracy / self.sites)
 
 
 class AllBreakInOneRound(Script):

@@ -3,8 +3,6 @@
 from tests.script.star_and_ring.histories.plan import FEWEST_MASKED, ROUNDS
 from tests.script.star_and_ring.histories.record import AFTER, BEFORE, Breach, is_close, rounds_in, sites_in
 
-_STORED_RESULT = r"(earlier|stored|last) result|mean of round \d+ is lost"
-
 
 class Contents:
     """The values that a result consists of; see script.py."""
@@ -19,6 +17,9 @@ class Contents:
 
 
 def judge_calls(record):
+    for note in record.of("empty"):
+        if not (record.plan.faults or record.of("finish")) or note.round in (BEFORE, AFTER):
+            yield Breach("a call without contributors, and without a cause", note)
     first = {}
     for note in record.of("pooled"):
         contents = Contents(note.result)
@@ -75,14 +76,11 @@ def _judge_sites(record, note, contents):
 
 
 def _judge_age(record, note, contents):
-    """A straggler may get a later round's result. An earlier round's must describe the model that the site holds."""
+    """A result is of the call's own round, and of no model before that round's."""
     if note.round in (BEFORE, AFTER):
         return
     own_model = min(rounds_in(note.model), note.round + 1)
-    if contents.call < note.round:
-        if own_model > contents.call + 1 or max(contents.models) < own_model:
-            yield Breach("result of an earlier model", note)
-        elif not record.was_warned(note, _STORED_RESULT):
-            yield Breach("stored result without a warning", note)
+    if contents.call != note.round:
+        yield Breach("result of another round", note)
     elif contents.model < own_model and not record.plan.column.is_gossip:
         yield Breach("result of an earlier model", note)

@@ -277,7 +277,7 @@ class ServiceTrial:
 
     async def _pool(self, group, site, round, half, value, weight):
         if half in self.plan.halves:
-            result = await group.average(value, weight)
+            result = await group.average(value, weight, name=half)
             self._note_result(group, site, half, round, result, counted=group.counted)
 
     def _note_result(self, group, site, kind, round, result, *, counted):

@@ -153,7 +153,7 @@ def _is_called_final(record, note):
 
 
 def _judge_waits(record):
-    progress = record.of("start", "mean", "pooled", "refused", "final", "saved", "closed", "end")
+    progress = record.of("start", "mean", "lost", "pooled", "empty", "refused", "final", "saved", "closed", "end")
     for before, note in pairwise(progress):
         idle = sum(_can_go_on(record, time) for time in np.arange(before.time, note.time))
         if idle > IDLE_SECONDS and not _is_stranded(record, note.time):

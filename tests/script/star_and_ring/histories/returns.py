@@ -63,7 +63,7 @@ def _is_healthy(record, site, begin, end):
 def _may_miss_despite_patience(record, site):
     """An update that cannot be saved is not sent, and one that was in a lost sum enters no other."""
     has_full_disk = any(fault.kind == "disk" and site in fault.nodes for fault in record.plan.faults)
-    return has_full_disk or any(record.was_warned(note, LOST_MEAN) for note in record.of("mean"))
+    return has_full_disk or any(record.was_warned(note, LOST_MEAN) for note in record.of("mean", "lost"))
 
 
 def _judge_late_site(record, note):

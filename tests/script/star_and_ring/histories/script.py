@@ -64,8 +64,8 @@ class Script:
             if is_leaver and each.number > 0:
                 self._has_left = True
                 raise KeyboardInterrupt
-            await self._average(group, each)
-            result = await self._pool(group, each.number)
+            has_mean = await self._average(group, each)
+            result = await self._pool(group, each.number, has_mean)
             if is_leaver and not plan.is_interrupted:
                 self._has_left = True
                 break
@@ -82,19 +82,28 @@ class Script:
         return round(result[2].sum()) >= self._plan.stop_after
 
     async def _average(self, group, each):
+        """Returns False if the mean is lost, so that the site has kept its own model."""
         self._model[each.number, self._site] += 1
         if self._module is not None:
             self._module.parameter.data += (1 + self._site) * (1 + each.number)
         self._local["rounds"].append(each.number)
         self._note_model("trained", round=each.number)
+        trained = self._model.copy()
         await each.average(self._plan.weights[self._site])
+        if not (each.counted or self._plan.column.is_gossip) and np.array_equal(self._model, trained):
+            self._note_model("lost", round=each.number)
+            return False
         self._note_model("mean", round=each.number, contributors=self._contributors(group), counted=each.counted)
+        return True
 
-    async def _pool(self, group, number):
-        """Makes a sum outside of the loop, and a weighted mean within it. Returns None if the call is refused."""
+    async def _pool(self, group, number, has_mean=True):
+        """Makes a sum outside of the loop, and a weighted mean within it. Returns None if the call has no result."""
+        model = self._model.copy()
+        if not has_mean:  # the site's own training does not count as a round
+            model[number] = 0
         value = np.zeros((3, len(self._plan.sites)))
-        value[:, self._site] = 1, number, rounds_in(self._model)
-        self._note_model("called", round=number)
+        value[:, self._site] = 1, number, rounds_in(model)
+        self._note("called", round=number, model=model)
         try:
             if number in (BEFORE, AFTER):
                 result = await group.sum(value, name=f"count {number}")
@@ -104,7 +113,10 @@ class Script:
             self._note("refused", round=number, text=repr(error))
             return None
         named = self._contributors(group)
-        self._note_model("pooled", round=number, result=result.copy(), contributors=named, counted=group.counted)
+        if not named:
+            self._note("empty", round=number, result=result.copy())
+            return None
+        self._note("pooled", round=number, model=model, result=result.copy(), contributors=named, counted=group.counted)
         return result
 
     def _contributors(self, group):

@@ -34,7 +34,7 @@ from tests.script.star_and_ring.histories.returns import judge_returns
 from tests.script.star_and_ring.histories.script import Script
 from tests.script.star_and_ring.histories.server import serve
 
-_NOTES = "stored result|in place of break"  # the judges ask for these too
+_NOTES = "in place of break"  # the judges ask for these too
 _MEMORY = "/dev/shm"
 _REPAIR_SECONDS = 20  # until an operator starts a node again that has stopped with an error; longer each time
 

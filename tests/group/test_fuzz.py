@@ -17,7 +17,7 @@ IN_CI = (
     216,  # a policy, weight=0, 8 bits, and a member that leaves
     260,  # bare calls, a latecomer, a half-open link, and a restart of all
     272,  # rounds of six hours, a lost folder, a dead leader, and `gone`
-    322,  # a member that becomes slower, a limited link, and a named periodic call through a helper
+    322,  # a member that becomes slower, a limited link, and a named periodic call with a key
     343,  # a lost mean with overlap, and a cancelled call
 )
 CHANGES_IN_CI = (5, 12, 37, 124, 165)

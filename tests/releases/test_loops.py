@@ -246,6 +246,10 @@ def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     assert "facts/rounds-1" in then
     for key in then.keys() - {"format"}:
         if key.startswith("facts/"):
-            assert leaves(json.loads(then[key])) <= leaves(json.loads(now[key]))
+            # Only these two are dropped on purpose. They told which line of a script had made a result.
+            kept = {
+                name: each for name, each in json.loads(then[key]).items() if name not in ("is_ambiguous", "origin")
+            }
+            assert leaves(kept) <= leaves(json.loads(now[key]))
         else:
             np.testing.assert_array_equal(now[key], then[key])

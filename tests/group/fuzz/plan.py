@@ -51,7 +51,7 @@ class Plan:
         self.overlap = self.has_rounds and rng.random() < 0.3
         self.bits = rng.choice([32, 32, 32, 32, 16, 8]) if self.is_masked else 32
         self.has_matrices = self.bits < 32 or self.mbps < math.inf
-        self.has_helper = rng.random() < 0.4
+        self.has_keys = rng.random() < 0.4  # also for the metrics that have names
         is_named = not self.has_rounds or rng.random() < 0.3  # outside of rounds, trees of one shape need names
         before, after = rng.choice([(0, 0), (0, 0), (0, 1), (0, 2), (0, 2), (1, 0), (2, 0), (1, 1)])
         self.metrics = [

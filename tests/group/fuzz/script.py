@@ -168,6 +168,8 @@ class Script:
 
     async def summed(self, metric, value):
         """A metric without a name is known by its key."""
+        if metric.name and not self.plan.has_keys:
+            return await self.group.sum(value, name=metric.name)
         key = f"metric {metric.place}"
         return (await self.group.sum({key: value}, name=metric.name))[key]
 

@@ -43,17 +43,17 @@ class Service:
                 break
             self.numbers[number].append(round.number)
             rows = self.rows[number]
-            await self._pool(group, number, rows)
+            await self._pool(group, number, rows, "before")
             round.state = np.eye(5)[number]
             await round.average(rows)
             if round.counted:
                 self.means[round.number] = np.flatnonzero(round.state > 0.01).tolist()
-            await self._pool(group, number, rows)
+            await self._pool(group, number, rows, "after")
             if self.is_ending:
                 await group.finish()
 
-    async def _pool(self, group, number, rows):
-        loss = await group.average(float(number), weight=rows)
+    async def _pool(self, group, number, rows, name):
+        loss = await group.average(float(number), weight=rows, name=name)
         assert math.isnan(loss) == (not group.contributors)
         self.losses[number].append(loss)
 

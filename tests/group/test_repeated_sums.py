@@ -94,7 +94,6 @@ class Trial:
         for (round, _), (own_weights, loss) in self.results.items():
             assert own_weights == pytest.approx(weights[round], abs=1e-5)
             assert not self.pools or loss == pytest.approx(losses[round], abs=1e-4)
-        # After a lost mean, the round's loss is that of the round before, until the round is repeated.
         expected = MeanLost | Note if lost else SiteAwaited
         assert [each for each in hosts.troubles if not isinstance(each, expected)] == []
         return [ms for round, ms in enumerate(self.moments, 1) if round in lost]

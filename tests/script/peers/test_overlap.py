@@ -94,7 +94,7 @@ def test_other_calls_of_a_round_keep_their_places():
     totals = []
 
     async def add(group, round, member):
-        totals.append((await group.sum(round.number), round.number, group.counted))
+        totals.append((await group.sum(round.number, name="number"), round.number, group.counted))
 
     models = run_virtual(Hosts(3, latency=0.01).run(program_with(6, during=add, after=add)))
     assert_one_model(models, streamed(3, 6))

@@ -200,7 +200,7 @@ def a_lost_mean_gives_each_rank_its_own_weights_back():
             bias += 1
             once(patch, Program, "ask", lose)
             each.average()
-            assert not each.counted and whole(model)["1.bias"].equal(seen[0])
+            assert not each.counted and whole(model)["1.bias"].equal(seen[0] + 1)
     assert each.number == 0 and seen[1].equal(seen[0] + 1) and whole(model)["1.bias"].equal(seen[0])
 
 

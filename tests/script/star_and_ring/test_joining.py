@@ -107,7 +107,7 @@ class Star:
         return rounds.state
 
     async def _pool(self, group, index):
-        assert await group.sum(index + 1) == sum(self.numbers[each] for each in group.contributors)
+        assert await group.sum(index + 1, name="numbers") == sum(self.numbers[each] for each in group.contributors)
 
 
 def warnings_in(caplog):

@@ -48,7 +48,7 @@ class Quiet(Service):
             self.ended_at[round.number] = now()
 
     async def pool(self, group, key, rows):
-        loss = await group.average(np.eye(self.sites)[group.index] * (1 + key[0]), rows)
+        loss = await group.average(np.eye(self.sites)[group.index] * (1 + key[0]), rows, name=key[1])
         assert np.isnan(loss).all() == (not group.contributors)
         assert not group.counted or loss[group.index] > 0
         self.losses[key][group.index] = loss

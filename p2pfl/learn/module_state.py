@@ -14,8 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from operator import is_
-from types import MethodType
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -23,8 +22,9 @@ from torch import Tensor, nn
 
 from p2pfl.learn.seeded import seed_words
 from p2pfl.modules.internals import internal
+from p2pfl.modules.uncompiled import UncompiledMode
 
-__all__ = ["ModuleState", "UncompiledMode", "Writes", "computed", "memory_of"]
+__all__ = ["ModuleState", "Writes", "computed", "memory_of"]
 
 
 class ModuleState:
@@ -112,26 +112,6 @@ class ModuleState:
         kept = {name: value for name, value in names.items() if name not in but}
         self._restore.append(partial(_put_names, names, kept, but))
         return kept.values()
-
-
-class UncompiledMode(internal("torch.utils._python_dispatch", "TorchDispatchMode")):  # type: ignore[misc]  # is Any
-    """A mode that sees each operation of torch, without the import of torch's compiler, which takes seconds."""
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """By default, torch imports its compiler only to make it skip the class."""
-        return False
-
-    def __enter__(self) -> Self:
-        if "torch._dynamo" in sys.modules:  # Within a compiled module, it would trace this mode's own code, and warn.
-            disable: Callable[..., Any] = torch.compiler.disable
-            self.__dict__["__torch_dispatch__"] = MethodType(disable(type(self).__torch_dispatch__), self)
-        super().__enter__()
-        return self
-
-    def __exit__(self, *raised: object) -> None:
-        super().__exit__(*raised)
-        self.__dict__.pop("__torch_dispatch__", None)  # a cycle, which would keep the mode's tensors alive
 
 
 class Writes(UncompiledMode):

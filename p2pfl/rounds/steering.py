@@ -62,6 +62,8 @@ class Steering:
         """Awaited before the round is committed, so that no model exists without a record of its contributors."""
         self.before_round: Callable[[int], Awaitable[None]] = _begin_at_once
         """Awaited at the start of each round. `end_after` cancels it."""
+        self.may_give_first = True
+        """False while a masked script's first weights have not passed their comparison with the other sites'."""
         self.on_lost: Callable[[int], None] = lambda round: None
         """Called before a client trains a round again because the sum of that round was lost."""
         self.on_refusal: Callable[[P2pflError], None] = lambda error: None

@@ -252,7 +252,8 @@ class Group:
     async def start_from[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
         """One member's pytree, which travels without a mask. A member that comes later gets the latest mean of it.
 
-        Raises InvalidTree if the pytree differs from the others' in its names, shapes or types.
+        Raises InvalidTree if the pytree differs from the others' in its names, shapes or types. Under masks, it raises
+        PolicyError at the member that is to give it, if no other has the same values.
         """
         return await self._call(TreeCall("start_from", tree, 1, name))
 

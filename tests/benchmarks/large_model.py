@@ -108,6 +108,7 @@ class _Member:
         self.options = {"peers": addresses, "listen": addresses[seat], "folder": "state"}
         self.baseline = _bytes_in("VmRSS")
         width = round((weights / _LAYERS) ** 0.5)
+        torch.manual_seed(0)
         self.model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(_LAYERS)))
         self.cpu = [time.process_time()]
 

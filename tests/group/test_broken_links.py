@@ -121,7 +121,7 @@ async def test_the_next_connection_continues_a_transfer():
         nodes.append(node)
         async with node, Group(node, peers=hosts) as group:
             await group.average(1.0, weight=1, name="all are here")
-            first = random.standard_normal(part // 4, np.float32)
+            first = np.random.default_rng(9).standard_normal(part // 4, np.float32)
             await with_cut(number, 0.9 * part, 2 * part, lambda: group.start_from(first))
             model = await group.start_from(np.zeros(3 * part // 4, np.float32), name="model")
             for after in (0.9, 1.9):

@@ -49,7 +49,7 @@ async def test_the_steps_are_those_of_federated_averaging(way, monkeypatch):
         assert np.array_equal(group.latest["w"], models[-1]["w"])
         return models
 
-    hosts = Hosts(4, masked=way != "plain")
+    hosts = Hosts(4, masked=way != "plain", accept="other_first_weights")
     models, *others = await hosts.run(program)
     assert len({b"".join(model["w"].tobytes() for model in each) for each in (models, *others)}) == 1
     assert any(np.array_equal(models[0]["w"], first(number)["w"]) for number in range(4))

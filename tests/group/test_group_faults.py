@@ -34,7 +34,7 @@ def counting(steps, seen=None):
     """Each step adds 1 to the model, so a stale or random value shows in the result."""
 
     async def program(group, number):
-        model = await group.start_from({"w": np.full(3, 0.0 if group.is_leader and not seen else 1e6)})
+        model = await group.start_from({"w": np.full(3, 1e6 if seen else 0.0)})
         while group.step < steps:
             await asyncio.sleep(1 + number / 10)
             with suppress(SumLost):

@@ -343,7 +343,7 @@ async def test_a_leader_gets_the_first_weights_of_one_other_member_at_most(is_at
         return await group.start_from(float(number))
 
     monkeypatch.setattr(StepMaker, "make", greedy)
-    assert len(set(await Hosts(4, latency=0.01).run(program))) == 1
+    assert len(set(await Hosts(4, latency=0.01, accept="other_first_weights").run(program))) == 1
     assert len({bytes(each.content) for each in fetched}) == (0 if is_at_once else 1)
 
 
@@ -366,7 +366,7 @@ async def test_ending_the_call_of_a_member_that_has_given_gets_no_further_weight
         await asyncio.Future()
 
     monkeypatch.setattr(StepMaker, "make", greedy)
-    hosts = Hosts(4)
+    hosts = Hosts(4, accept="other_first_weights")
     for number in range(4):
         hosts.start(number, program)
     await asyncio.sleep(30)
@@ -391,7 +391,7 @@ async def test_the_next_attempt_takes_the_first_weights_that_have_left_already(m
         return list(group.contributors)
 
     monkeypatch.setattr(StepMaker, "make", from_the_last)
-    assert await Hosts(4).run(program) == [givers] * 4
+    assert await Hosts(4, accept="other_first_weights").run(program) == [givers] * 4
 
 
 @pytest.mark.smoke

@@ -17,8 +17,8 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.stores.fields import Fields, Uneven
 from p2pfl.data.tokens import PADDING
 from p2pfl.learn.model import Model
-from p2pfl.learn.module_state import UncompiledMode
 from p2pfl.modules.internals import internal
+from p2pfl.modules.uncompiled import UncompiledMode
 
 __all__ = ["longest_flops", "sketched_flops", "training_flops"]
 

@@ -47,6 +47,8 @@ class LoopSettings:
     """Whether the script has passed `local`, even an empty one."""
     has_state: Callable[[], bool] = lambda: False
     """Says whether the loop saves a local state by now. Only then must a back end keep the start of a round."""
+    first_seed: int | None = None
+    """The seed of the fresh first weights in a simulation. A host draws its own."""
 
     @property
     def is_endless(self) -> bool:

@@ -8,8 +8,7 @@ stops there if those hold its data. For running statistics, or with the word, th
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 
 import numpy as np
 
@@ -18,8 +17,7 @@ from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import StepResult
 from p2pfl.modules.buffers import survives_mean
-from p2pfl.script.backend.first_comparison import FirstComparison
-from p2pfl.script.backend.first_weights import FirstTensors
+from p2pfl.script.peers.first_start import PeerStart
 from p2pfl.script.peers.program import Program
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, named_statistics, stored, values_of
@@ -36,14 +34,15 @@ _STATISTIC = re.compile(r"(mean[s_]?|num_batches_tracked)$")  # the means of cen
 class FirstBuffers:
     """One member's first weights, before and after the mean of the buffers."""
 
-    def __init__(self, own: FirstTensors, program: Program) -> None:
+    def __init__(self, start: PeerStart, program: Program) -> None:
+        own = start.own
         self._program = program
-        self._members = program.member.commits.consensus.members
-        self._comparison = FirstComparison(program.member.node, self._members)
-        self._comparison.own = own
-        self._unmixed: list[int] = []  # the buffers that no mean has replaced, although they may differ
+        self._start = start
+        self.unmixed: list[int] = []
+        """The buffers that no mean has replaced, although they may differ."""
         self._own = own
-        self._has_means = False
+        self.means: dict[int, Vector] = {}
+        """The bytes of the buffers that begin as their mean."""
         self._entries = [entries for _, entries in own.layout.views(own.content)]
         self._numbers = own.buffers
         self._layout = TreeLayout(tuple(own.layout.leaves[number] for number in self._numbers))
@@ -51,28 +50,13 @@ class FirstBuffers:
     @property
     def content(self) -> TreeBytes:
         """The first weights that this member offers."""
-        return tuple(entries.view(np.uint8) for entries in self._entries) if self._has_means else self._own.content
-
-    @contextmanager
-    def answering(self) -> Iterator[None]:
-        """The block in which other members can compare their first weights with these."""
-        self._program.member.node.add(self._comparison)
-        try:
-            yield
-        finally:
-            self._program.member.node.remove(self._comparison)
-
-    async def check_before_start(self, _: Collection[int]) -> None:
-        """The `GroupCall.check` of the first weights."""
-        found = await self._comparison.compare(self._own.unexplained(self._unmixed))
-        self._own.check_parameters(found.marks)
-        self._own.check_buffers(found.unequal)
+        return self._own.with_leaves(self.means)
 
     async def _check_before_mean(self, leaves: Collection[int]) -> None:
         """The ranges do not tell which member is the odd one, nor whether only last bits differ."""
-        suspects = self._own.unexplained(self._numbers[at] for at in leaves)
-        if suspects and self._members():
-            found = await self._comparison.compare(suspects)
+        suspects = self._own.may_have_data(self._numbers[at] for at in leaves)
+        if suspects and self._program.member.commits.consensus.members():
+            found = await self._start.comparison.compare(suspects)
             self._own.check_buffers(found.unequal)
 
     async def agree(self, stage: int) -> None:
@@ -93,15 +77,15 @@ class FirstBuffers:
                     f"too few sites were left for the mean of {self._own.names(filled)}, which must not leave "
                     "without a mask; start all the same sites again"
                 ) from error
-            self._unmixed = filled
+            self.unmixed = filled
             return
         if result.loop is not None:
             return
         program.history.note(call, result, program.member.state)
         share = 1 / len(result.seats) if program.member.node.seat in result.seats else 0
-        self._unmixed = await offload(self._layout.numel, self._adopt, own.content, result, share, call.unequal)
+        self.unmixed = await offload(self._layout.numel, self._adopt, own.content, result, share, call.unequal)
         if needs_masks:
-            self._own.refuse_unmasked(self._unmixed, "require")
+            self._own.refuse_unmasked(self.unmixed, "require")
 
     def _addable(self) -> Vector:
         buffers = zip(self._numbers, self._layout.leaves, strict=True)
@@ -120,8 +104,7 @@ class FirstBuffers:
                 continue
             is_statistic = at in running or _STATISTIC.search(leaf.name) is not None
             if _can_average(leaf, own, mean, share, is_statistic=is_statistic):
-                self._entries[number] = mean
-                self._has_means = True
+                self.means[number] = mean.view(np.uint8)
             else:
                 unmixed.append(number)
         return unmixed

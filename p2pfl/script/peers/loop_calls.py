@@ -44,6 +44,7 @@ from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.script.local.unended import RoundStart, StartFile
 from p2pfl.script.peers.first_buffers import FirstBuffers
+from p2pfl.script.peers.first_start import PeerStart
 from p2pfl.script.peers.outlier_scale import OutlierScale
 from p2pfl.script.peers.program import Program
 from p2pfl.sums.absences.exchange import exchange_of
@@ -76,6 +77,7 @@ class LoopCalls:
         self.replayed: RoundStart | None = None
         """The start of the present round, if a restart runs that again for the local state; see unended.py."""
         self._start_file: StartFile | None = None
+        self._module: Any = None  # until `opening`, and for a pytree
         self._settings = settings
         self._starts = starts
         self._member = program.member
@@ -154,6 +156,7 @@ class LoopCalls:
 
     @asynccontextmanager
     async def opening(self, model: SharedModel) -> AsyncIterator[None]:
+        self._module = model.module
         await self.program.await_background()
         with self.program.turn():
             self.stage = self.program.begin_loop(self._settings.count)
@@ -166,15 +169,18 @@ class LoopCalls:
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
         identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
 
-        own = FirstTensors(form.layout, addend.content, terms.statistics, self.gate)
-        first = FirstBuffers(own, self.program)
-        with first.answering():
+        seed = self._settings.first_seed
+        own = FirstTensors(form.layout, addend.content, terms.statistics, self.gate, self._module, seed)
+        start = PeerStart(own, self._member)
+        first = FirstBuffers(start, self.program)
+        with start.answering():
             # The first weights have no mask, so the buffers in them are first replaced by their masked mean.
             await first.agree(self.stage)
             # If the loop has begun, the call holds no value, and so no leader can get this member's weights.
             has_begun = self._member.state.common(self.stage) is not None
             offered = None if has_begun else TreeAddend(first.content, 1.0)
-            call = GroupCall(identity, form.layout, offered, terms=terms, check=first.check_before_start)
+            call = GroupCall(identity, form.layout, offered, terms=terms)
+            start.guard(call, first.unmixed, first.means)
             common = await self.program.ask(call, form)
         note = await offload(form.layout.numel, own.check_replaced, common.content, common.rounds)
         if note is not None and self._member.is_new:

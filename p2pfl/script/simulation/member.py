@@ -348,10 +348,12 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
     def __init__(
         self, begin: Any, model: TreeT, settings: LoopSettings, start: ScriptStart, note_step: Callable[[], None]
     ) -> None:
-        super().__init__(begin, model, settings)
+        self._loop_number = next(start.loop_numbers)
+        # It is the same in every topology, whichever site gives the first weights.
+        seed = seeded_bytes(f"{start.plan.group.settings.seed}/first weights/{self._loop_number}", 8)
+        super().__init__(begin, model, replace(settings, first_seed=int.from_bytes(seed)))
         self._start = start
         self._note_step = note_step
-        self._loop_number = next(start.loop_numbers)
         self._start_hash = ""  # of the model with which the present round has begun, in a restart check
 
     def _borrowed(self) -> FlatTree[Any]:

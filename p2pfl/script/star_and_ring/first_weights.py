@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Collection
 
 import numpy as np
 
@@ -15,13 +16,13 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.modules.paths import normalisation_layers
-from p2pfl.node.peer import Peer
-from p2pfl.script.backend.first_comparison import Findings
-from p2pfl.script.backend.first_weights import FirstTensors
+from p2pfl.script.backend.first_comparison import ViaHub
+from p2pfl.script.backend.first_weights import Findings, FirstTensors
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.star_and_ring.seat import ScriptSeat
 from p2pfl.script.star_and_ring.trainings import SiteModel
 from p2pfl.script.star_and_ring.vector import CourseVector
+from p2pfl.sums.vectors import Vector
 from p2pfl.system.offload import offload
 
 __all__ = ["OwnFirstWeights", "begun_names"]
@@ -46,11 +47,13 @@ class OwnFirstWeights:
         self._model = model
         self._vector = vector
         self._own: FirstTensors | None = own
-        self._withheld: set[int] = set()  # the buffers that are offered as in a new layer
+        self._withheld: frozenset[int] = frozenset()  # the buffers that are offered as in a new layer
+        self._fresh: dict[int, Vector] = {}  # the bytes of the parameters that are offered with a fresh draw
         self._is_new = begun_names(seat) is None
         self._was_planned = seat.home.facts.rounds is not None
         seat.comparison.has_begun = not self._is_new
         seat.comparison.own = own
+        seat.steering.may_give_first = not self._course.is_masked  # a hub may ask any site, and only one compares
 
     async def compare(self) -> None:
         """Check the weights if the course will begin with them. Call it once the other sites have theirs.
@@ -62,41 +65,47 @@ class OwnFirstWeights:
         first, *others = self._course.sites
         if own is None or seat.meeting.seat != first or not others or not self._is_new:
             return
-        filled = own.filled(own.buffers)
-        if not (filled or own.marks):
+        numbers = set(own.filled(own.buffers))
+        if self._course.is_masked:
+            numbers |= {*own.parameters, *own.buffers} - own.running
+        if not (numbers or own.matrices):
+            seat.steering.may_give_first = True
             return
-        found = await self._ask(filled)
+        found = await self._ask(numbers)
         if found.has_begun:  # No hub will ask for them then. If that is a lie, it gets none of this site's buffers.
-            self._withheld = found.unequal
+            self._withheld = found.unequal.intersection(own.buffers)
             return
-        own.check_parameters(found.marks)
-        own.check_buffers(found.unequal)
+        self._fresh = await own.replacements(found, seat.node)
+        buffers = found.unequal.intersection(own.buffers) - own.running
+        own.check_buffers(buffers)
         if seat.policy.options.hiding_rules:
-            own.refuse_unmasked(found.unequal - own.running, seat.policy.options.hiding_rules[0])
+            own.refuse_unmasked(buffers, seat.policy.options.hiding_rules[0])
         # They show any batch before the loop, and the training estimates them again. With the word, they may leave.
         if not own.gate.accepts("data_buffers"):
             self._withheld = found.unequal & own.running
+        seat.steering.may_give_first = True
 
-    async def _ask(self, buffers: list[int]) -> Findings:
-        """Ask again if the hub was lost meanwhile, since a buffer without an answer counts as unequal."""
+    async def _ask(self, numbers: Collection[int]) -> Findings:
+        """Ask again if the hub was lost meanwhile, since a tensor without an answer counts as unequal."""
         seat = self._seat
         hub = seat.meeting.hub if seat.meeting.seat else None
+        relay = None if hub is None else ViaHub(hub, len(self._course.sites) - 1)
         if self._was_planned:
-            await self._await_others(hub)
+            await self._await_others(relay)
         while hub is not None:
             await seat.until(lambda: seat.meeting.is_here(hub))  # `ScriptMeeting.news` ends this wait.
             link = hub.active
-            found = await seat.comparison.compare(buffers, hub)
+            found = await seat.comparison.compare(numbers, relay)
             if hub.active is link:
                 return found
-        return await seat.comparison.compare(buffers)
+        return await seat.comparison.compare(numbers)
 
-    async def _await_others(self, hub: Peer | None) -> None:
+    async def _await_others(self, relay: ViaHub | None) -> None:
         """A script that restarts, as after a stop, has not waited for them yet. Only the hub gets their reports."""
         needed = self._seat.attendance.first_sites - 1
         with self._seat.node.waiting("other sites to reach group.rounds"):
             for poll in itertools.count():
-                if await self._seat.comparison.count_ready(hub) >= (needed if poll < _POLLS else min(needed, 1)):
+                if await self._seat.comparison.count_ready(relay) >= (needed if poll < _POLLS else min(needed, 1)):
                     return
                 await self._seat.result_of(asyncio.sleep(1))
 
@@ -111,7 +120,7 @@ class OwnFirstWeights:
         normalising: tuple[str, ...] = ()
         if self._course.shape.entry.finds_layers:
             normalising = normalisation_layers(self._model.module)
-        first = self._vector.first(own.content, normalising)
+        first = self._vector.first(own.with_leaves(self._fresh), normalising)
         arrays = self._vector.layout.views(first.params)
         for name in arrays.keys() & {own.layout.leaves[number].name for number in self._withheld}:
             np.copyto(arrays[name], "var" in name.rpartition(".")[2])
@@ -121,6 +130,7 @@ class OwnFirstWeights:
         """Free the weights, and judge those that replace them."""
         own = self._own
         self._own = self._seat.comparison.own = None  # The course has begun, so nobody asks for them any more.
+        self._fresh = {}
         self._seat.comparison.has_begun = True
         # A compressed model differs anyway, and a restarted site has been told.
         if own is None or not self._course.config().compress.plain or (received.rounds and not self._is_new):

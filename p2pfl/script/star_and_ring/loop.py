@@ -186,7 +186,8 @@ class CourseLoop:
         layout = self.form.layout
         self._trainings = Trainings(program, self._vector)
         self._deferral = OwnDeferral(program, self._trainings)
-        own = FirstTensors(layout, self.common.content, self._statistics, self.gate)
+        seed = self._settings.first_seed
+        own = FirstTensors(layout, self.common.content, self._statistics, self.gate, self._model.module, seed)
         self._first = OwnFirstWeights(self._seat, self._model, self._vector, own)
         self._final = FinalWeights(program, self._trainings, self._vector.layout, self._settings.count)
         self._unended = UnendedRound(self._home, layout, self._settings.has_state)

@@ -385,7 +385,7 @@ async def test_the_next_leader_finishes_the_mean_of_a_round(monkeypatch):
     assert all(is_counted for *_, is_counted in program.log)
 
 
-async def test_other_first_weights_are_replaced_without_a_word(tmp_path):
+async def test_accepted_other_first_weights_are_replaced_without_a_warning(tmp_path):
     async def program(group, number):
         rounds = group.rounds({"w": 10.0 * count + number}, count)
         async for each in rounds:
@@ -393,7 +393,7 @@ async def test_other_first_weights_are_replaced_without_a_word(tmp_path):
             await each.average()
         return rounds.state["w"]
 
-    hosts = Hosts(3, tmp_path)
+    hosts = Hosts(3, tmp_path, accept="other_first_weights")
     for count in (1, 2):
         assert await hosts.run(program) == [10 + count] * 3
     assert hosts.troubles == []

@@ -83,7 +83,7 @@ def test_a_site_holds_few_copies_while_it_trains(family, most, tmp_path):
 
 
 def drifting():
-    with p2pfl.Group() as group:
+    with p2pfl.Group(accept="other_first_weights") as group:
         weight = np.full(SIZE, 10.0 * group.index, np.float32)
         for round in group.rounds(weight, 1):
             weight += group.index

@@ -80,7 +80,7 @@ def test_a_policy_that_requires_masks_lets_only_equal_buffers_leave():
         model.register_buffer("queue", torch.randn(64, generator=torch.Generator().manual_seed(seed)))
         return model
 
-    strict = p2pfl.Policy(require="secure-sum")
+    strict = p2pfl.Policy(require="secure-sum", accept="data_buffers")
     settings = {**STAR, "course.server_trains": True}
     with pytest.raises(PolicyError, match="differ in queue"):
         run(training(drawn, policy=strict), settings)

@@ -208,7 +208,7 @@ def test_a_run_with_a_second_model_that_has_begun_resumes_after_a_restart(tmp_pa
 def test_the_server_cannot_make_a_site_send_its_normalisation_layers():
     def script():
         with p2pfl.Group() as group:
-            second = nn.LayerNorm(2, bias=False) if group.index else nn.PReLU(2)  # the same names and shapes
+            second = nn.LayerNorm(2, bias=False) if group.index else nn.PReLU(2, 1.0)  # the same tensors
             for round in group.rounds(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2), second), 1):
                 round.average()
 

@@ -69,9 +69,8 @@ class Run:
 
     def _group(self, node, peers):
         consents = bool(self.away) and node.name == self.lines.rough
-        return p2pfl.Group(
-            node, peers=peers, folder=self.folder / node.name, may_be_left_out=consents, **self.arguments
-        )
+        options = {"may_be_left_out": consents, "accept": "other_first_weights", **self.arguments}
+        return p2pfl.Group(node, peers=peers, folder=self.folder / node.name, **options)
 
     async def _serve(self):
         async with node_on(self.lines, "server") as node:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl.course.hosting.joining.policy_check import PolicyCheck
-from p2pfl.errors import PolicyError
+from p2pfl.errors import PolicyError, require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.modules.buffers import KEEP_LOCAL, is_blank
@@ -18,7 +18,13 @@ _PRETRAINED = ("running_mean", "running_var", "num_batches_tracked")
 
 def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
     """The model that may leave. It names the buffers that may hold the site's data. Raises PolicyError."""
-    if steering_of(policy.node) is not None:  # a script with a `Group` has compared them with the other sites'
+    steering = steering_of(policy.node)
+    if steering is not None:  # a script with a `Group` compares its weights with the other sites'
+        require(
+            steering.may_give_first,
+            "the hub asks for this site's first weights, but the run has begun, or is to begin with the first site's; "
+            "give all sites another name in run=",
+        )
         return first
     buffers = list(ArrayLayout(first.layout).views(first.params).items())[first.trainable :]
     filled = [name for name, values in buffers if not is_blank(values)]

@@ -26,14 +26,14 @@ class _ByHand(Script):
 class Unseeded(Script):
     def prepare(self):
         torch.manual_seed(1 + self.index)
-        self.model[0].reset_parameters()
-        self.model[3].reset_parameters()
+        self.model[0] = nn.Linear(8, 16)
+        self.model[3] = nn.Linear(16, 4)
 
 
 class UnseededHead(Script):
     def prepare(self):
         torch.manual_seed(1 + self.index)
-        self.model[3].reset_parameters()
+        self.model[3] = nn.Linear(16, 4)
 
 
 class FirstLacksCheckpoint(Script):
@@ -81,7 +81,7 @@ class ClassCounts(Script):
 
 
 class FeatureMeans(Script):
-    """They are centred, so that only their name tells them from random numbers."""
+    """They are centred, and look like random numbers."""
 
     word, culprits, wrong_round, phrase = "data_buffers", (0, 1), BEFORE_LOOP, "in input_mean"
 
@@ -96,8 +96,9 @@ class EqualBuffers(_ByHand):
 
 
 class RandomBuffers(Script):
+    """They need the seed."""
+
     def prepare(self):
-        torch.manual_seed(1 + self.index)
         nn.utils.parametrizations.spectral_norm(self.model[3])
         self.model.register_buffer("queue", nn.functional.normalize(torch.randn(16, 32), dim=0))
         self.model.register_buffer("codebook", torch.empty(8, 4).uniform_(-1 / 8, 1 / 8))

@@ -54,6 +54,7 @@ class Dcgan(_Images):
     """Two networks with batch norm and two optimizers, and samples of a fixed noise without eval()."""
 
     def build(self):
+        torch.manual_seed(0)  # an initialiser of its own needs the seed
         maker = nn.Sequential(nn.ConvTranspose2d(4, 8, 4, bias=False), nn.BatchNorm2d(8), nn.ReLU())
         maker.extend([nn.ConvTranspose2d(8, 1, 4, 2, 1, bias=False), nn.Tanh()])
         judge = nn.Sequential(nn.Conv2d(1, 8, 4, 2, 1, bias=False), nn.BatchNorm2d(8), nn.LeakyReLU(0.2))
@@ -115,6 +116,7 @@ class WordLanguageModel(_Images):
 
     def build(self):
         self.tokens = torch.randint(10 * self.index, 20 + 10 * self.index, (12, 4, 9), generator=self.draw)
+        torch.manual_seed(0)  # an initialiser of its own needs the seed
         layers = {"embedding": nn.Embedding(60, 16), "rnn": nn.LSTM(16, 16, batch_first=True), "out": nn.Linear(16, 60)}
         self.model = nn.ModuleDict(layers)
         nn.init.uniform_(self.model.embedding.weight, -0.1, 0.1)
@@ -268,6 +270,7 @@ class Recommender(_Images):
     """Sparse embeddings that begin near zero, with SparseAdam. Each site has other users."""
 
     def build(self):
+        torch.manual_seed(0)  # an initialiser of its own needs the seed
         self.model = nn.ModuleList([nn.Embedding(40, 4, sparse=True), nn.Embedding(200, 4, sparse=True)])
         for each in self.model.parameters():
             nn.init.normal_(each, std=0.01)

@@ -161,7 +161,8 @@ def test_members_restart_while_a_fragment_travels(tmp_path, victim, seconds):
     last = {}
 
     async def note(group, round, member):
-        assert await group.sum(1) >= 3
+        total = await group.sum(1)
+        assert total >= 3 if group.contributors else hosts.told(MeanLost)  # a round after a lost fragment is void
         last[member] = round.number, round.counted
 
     async def run():

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -31,6 +32,10 @@ class TrainingFacts(NamedTuple):
     has_trained_copy: bool = False
     """Whether an optimizer has moved a copy of the model, while the model has got no gradient and no step."""
     has_diverged: bool = False
+    has_hooks: bool = False
+    """Whether the model has tensors of torch. Otherwise nothing has seen the training begin."""
+    has_dropped_model: bool = False
+    """Whether the script has kept its own arrays of JAX into this round, but has neither kept nor taken the mean's."""
 
 
 class LoadWatch:
@@ -44,6 +49,9 @@ class LoadWatch:
         self._is_in_place = is_in_place
         self._is_taken = True  # since the last update, like the next
         self._is_assigned = False
+        self._own_arrays: list[weakref.ref[Any]] = []  # those that the script has assigned last
+        self._global_arrays: list[weakref.ref[Any]] = []  # those that it could take since, before the last load
+        self._has_dropped_model = False
         self._token = object()
         self.claim_steps()
 
@@ -57,9 +65,24 @@ class LoadWatch:
 
     def note_taken(self) -> None:
         self._is_taken = True
+        self._has_dropped_model = False
 
     def note_assigned(self) -> None:
         self._is_assigned = True
+
+    def note_replaced(self, arrays: Iterable[Any], *, are_own: bool) -> None:
+        """A load replaces these arrays of JAX. `are_own`: whether the script has assigned them."""
+        references = [weakref.ref(each) for each in arrays]
+        if are_own:
+            self._own_arrays = references
+        self._global_arrays = [] if are_own else references
+
+    def begin_training(self) -> None:
+        """Call it after a round's load. A script that took the model after the last mean still holds its arrays."""
+        has_own = any(each() is not None for each in self._own_arrays)
+        has_global = any(each() is not None for each in self._global_arrays)
+        # With overlap, no load begins a round, and the script rightly goes on from its own weights.
+        self._has_dropped_model = has_own and bool(self._global_arrays) and not has_global
 
     @contextmanager
     def loading(self, leaves: Mapping[str, Any]) -> Iterator[None]:
@@ -91,7 +114,8 @@ class LoadWatch:
         has_trained_copy = any(map(any, copies)) or (len(copies) > 1 and all(copies))
         # In a linear model with large targets, one small batch can overshoot by chance.
         least = 1 if len(probes) > 1 else 2
-        return TrainingFacts(undoing, has_trained_copy, sum(probe.overshoots() for probe in probes) >= least)
+        has_diverged = sum(probe.overshoots() for probe in probes) >= least
+        return TrainingFacts(undoing, has_trained_copy, has_diverged, bool(probes), self._has_dropped_model)
 
     def _undoing(self) -> tuple[str, str] | None:
         if self._is_assigned and not self._is_taken:

@@ -16,7 +16,7 @@ from p2pfl.script.checks.interface import Stops
 from p2pfl.script.checks.large_update import LargeUpdateCheck, MeanShare
 from p2pfl.script.checks.mixed_masks import MaskCheck
 from p2pfl.script.checks.negative_variance import VarianceCheck
-from p2pfl.script.checks.own_weights import check_own_weights
+from p2pfl.script.checks.own_weights import OwnWeightsCheck
 from p2pfl.script.checks.untrained_model import UntrainedCheck
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 
@@ -32,7 +32,8 @@ class TrainingChecks:
         self._stops = stops
         self._layout = layout
         self._training = TrainingFacts()
-        self._trained: list[int]  # from `begin` on, like the next four
+        self._trained: list[int]  # from `begin` on, like the next five
+        self._own_weights: OwnWeightsCheck
         self._untrained: UntrainedCheck
         self._variances: VarianceCheck
         self._masks: MaskCheck
@@ -41,6 +42,7 @@ class TrainingChecks:
     def begin(self, statistics: Collection[int], variances: VarianceCheck) -> None:
         """Take what depends on the run. `statistics`: the numbers of the leaves that it treats as buffers."""
         self._trained = sorted(set(range(len(self._layout.leaves))) - set(statistics))
+        self._own_weights = OwnWeightsCheck(self._stops, self._layout, self._trained)
         self._untrained = UntrainedCheck(self._stops, has_parameters=bool(self._trained))
         self._variances = variances
         self._masks = MaskCheck(self._stops, self._layout, statistics)
@@ -52,7 +54,7 @@ class TrainingChecks:
 
     async def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, skips_outliers: bool = False) -> None:
         """Look at the trained model before it leaves. Raises PolicyError."""
-        check_own_weights(self._training, self._stops)
+        self._own_weights.check(self._training, own, start, round)
         note = self._untrained.check(self._training, partial(self.is_unchanged, own, start), round)
         if note is not None:
             self._node.emit(note)

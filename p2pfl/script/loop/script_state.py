@@ -132,6 +132,7 @@ class ScriptState:
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
         self._changes.forget_finding()
+        self.model.watch.begin_training()
         unsaved = (part for each in self._unsaved for part in each.parts())
         self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
         self._local.begin_round(number)

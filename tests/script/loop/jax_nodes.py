@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from tests.script.simulation.test_scripts import outage, shares_a_model
@@ -83,3 +83,52 @@ def test_a_module_and_an_optimizer_of_nnx_are_loaded_in_place(jax, tmp_path):
         p2pfl.simulate(function, nodes=3, arguments=[True])
     with pytest.raises(ConfigError, match="one object"):
         p2pfl.simulate(shares_a_model, nodes=3, arguments=[nnx.Linear(1, 1, rngs=nnx.Rngs(0))])
+
+
+def regression(jax, way, *, is_sparse=False):
+    """A site whose rate warms up, so that a healthy training too ends ever further from the mean."""
+    from flax import nnx
+
+    model = nnx.Linear(24, 4, rngs=nnx.Rngs(0))
+    graph, own = nnx.split(model)
+    with p2pfl.Group() as group:
+        draw = np.random.default_rng(group.index)
+        x = draw.standard_normal((32, 24), np.float32)
+        if is_sparse:
+            x[:, group.index :: 3] = 0
+        y = x @ draw.standard_normal((24, 4), np.float32)
+        slopes = jax.jit(jax.grad(lambda state: ((nnx.merge(graph, state)(x) - y) ** 2).mean()))
+        start = own
+        rounds = group.rounds(model if "module" in way else own, 4, local=[])
+        for round in rounds:
+            if way in ("at the top", "module at the top"):
+                start = nnx.state(model) if "module" in way else round.state
+            rate = 0.05 * (round.number + 1)
+            own = jax.tree.map(lambda weight, slope, rate=rate: weight - rate * slope, start, slopes(start))
+            if "module" in way:
+                nnx.update(model, own)
+            else:
+                round.state = own
+            round.average()
+            start = own
+            if way == "scored":
+                slopes(round.state)
+            elif way == "after the mean":
+                start = round.state
+            elif way == "copied after the mean":
+                start = own = jax.tree.map(jax.numpy.array, round.state)
+    return np.asarray((model if "module" in way else rounds.state).kernel[...])
+
+
+@pytest.mark.parametrize(("way", "is_sparse"), [("scored", False), ("module", True)])
+def test_a_site_that_trains_on_from_its_own_arrays_is_stopped(jax, way, is_sparse):
+    with pytest.raises(PolicyError, match="own earlier weights") as raised:
+        p2pfl.simulate(lambda: regression(jax, way, is_sparse=is_sparse), nodes=3)
+    assert raised.value.rules == ("own_weights",)
+
+
+def test_all_ways_to_take_the_global_model_pass_and_give_the_same(jax):
+    ways = "at the top", "after the mean", "copied after the mean", "module at the top"
+    runs = [p2pfl.simulate(lambda way=way: regression(jax, way, is_sparse=True), nodes=3) for way in ways]
+    for run in runs:
+        np.testing.assert_allclose(run.results[0], runs[0].results[0], atol=1e-4)

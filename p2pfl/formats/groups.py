@@ -21,7 +21,8 @@ _UNNAMED = "courses/_"
 _MEANS = "means.jsonl"
 _WEIGHTS_CALL = "the weights of round.average"
 # In the folder of a site, or in that of `p2pfl launch`: the run without a name, named runs, and those with a topology.
-_STARTS = tuple(f"{site}{home}starts.json" for site in ("", "site-*/*/") for home in ("", "runs/*/", "courses/*/"))
+_HOMES = tuple(f"{site}{home}" for site in ("", "site-*/*/") for home in ("", "runs/*/", "courses/*/"))
+_STARTS = tuple(f"{home}starts.json" for home in _HOMES)
 
 
 class _Facts(msgspec.Struct):
@@ -135,6 +136,16 @@ def _note_ends(folder: Draft) -> None:
             folder.write(name, msgspec.json.encode(start | {"has_ended": has_ended}))
 
 
+def _record_stops(folder: Draft) -> None:
+    """Turn each spoilt.txt into a stop.json. Format 11 has the word in its first line, and does not know the round."""
+    for path in (path for home in _HOMES for path in sorted(folder.path.glob(f"{home}spoilt.txt"))):
+        name = path.relative_to(folder.path)
+        word = _content(folder, name.as_posix()).decode(errors="replace").partition("\n")[0]
+        record = name.with_name("stop.json").as_posix()
+        if not _content(folder, record):
+            folder.write(record, msgspec.json.encode({"stop": {"word": word}, "is_own": True}))
+
+
 def _facts_in(folder: Draft, name: str) -> _Facts | None:
     """None if the file is missing or damaged."""
     try:
@@ -159,4 +170,4 @@ def _lines(content: bytes, kind: Any) -> Iterator[Any]:
             yield msgspec.json.decode(line, type=kind)
 
 
-STEPS = (_name_run, _record_means, _sum_weights, _note_ends)
+STEPS = (_name_run, _record_means, _sum_weights, _note_ends, _record_stops)

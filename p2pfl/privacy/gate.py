@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import cast
 
 from p2pfl.errors import PolicyError
 from p2pfl.journal.disk import Folder
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.words import Word
 
-__all__ = ["Gate", "stored_words"]
+__all__ = ["Gate", "refusal", "stored_words"]
 
 _ACCEPTED = "accepted.txt"
-_SPOILT = "spoilt.txt"  # a word, a cause and a cure, each in a line
 
 
 class Gate:
@@ -32,7 +30,7 @@ class Gate:
     def stop(self, word: Word, cause: str, cure: str) -> None:
         """Raise PolicyError, unless the site accepts `word`. Call it before the value leaves. See `record`."""
         if not self.accepts(word):
-            raise PolicyError(f'{cause}; {cure}, or accept it with --accept {word} or accept="{word}"', (word,))
+            raise refusal(word, cause, cure)
         self.record(word)
 
     def record(self, word: Word) -> None:
@@ -46,19 +44,10 @@ class Gate:
         Folder(self._home).store(_ACCEPTED, lines.encode())
         self._stored.add(word)
 
-    def stop_for_good(self, word: Word, cause: str, cure: str) -> None:
-        """`stop`, for a mean that is spoilt already. No mended script can undo that, so the run remembers it."""
-        if self._home is not None and not self.accepts(word):
-            Folder(self._home).store(_SPOILT, f"{word}\n{cause}\n{cure}".encode())
-        self.stop(word, cause, cure)
 
-    def repeat_stop(self) -> None:
-        """Raise what `stop_for_good` has raised in an earlier start. Call it before the script gets a model."""
-        content = None if self._home is None else Folder(self._home).read(_SPOILT)
-        if content is not None:
-            word, _, sentence = bytes(content).decode(errors="replace").partition("\n")
-            cause, _, cure = sentence.partition("\n")
-            self.stop(cast("Word", word), f"in an earlier start, {cause}", cure)
+def refusal(word: Word, cause: str, cure: str) -> PolicyError:
+    """The error of a stop."""
+    return PolicyError(f'{cause}; {cure}, or accept it with --accept {word} or accept="{word}"', (word,))
 
 
 def stored_words(home: Path) -> tuple[str, ...]:

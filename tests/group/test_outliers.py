@@ -121,8 +121,7 @@ async def test_a_first_update_that_its_mean_shows_to_be_ruinous_stops_its_site(w
         hosts.start(number, program)
     with pytest.raises(PolicyError, match=r"ruined the global model.*large_update"):
         await hosts.tasks[2]
-    for number in (0, 1, 3):
-        await hosts.kill(number)
+    assert [each.rules for each in await hosts.outcomes()] == [("large_update",)] * 4
 
 
 def sparse(model, number, round, _):

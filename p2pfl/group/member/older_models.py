@@ -2,8 +2,8 @@
 
 An older model is a hard link to the held file that has its array, or to the file of last_model.py, so keeping it
 writes nothing. Nobody writes over a file with a second name. The link is
-`older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's home. A stored run may have one with `.accident` before
-its suffix, which stays too.
+`older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's home. The one from before a spoilt mean has
+`.accident` before its suffix, and no later model replaces it.
 """
 
 from __future__ import annotations
@@ -56,6 +56,11 @@ class OlderModel(NamedTuple):
         mark = ".accident" if self.precedes_accident else ""
         stamp = "" if self.stamp is None else f"-{self.stamp.version}-{self.stamp.name}"
         return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}{stamp}{mark}.safetensors"
+
+    def keep_before_accident(self, file: Path) -> None:
+        """Link the file that has this model. Raises OSError."""
+        with suppress(FileExistsError):
+            self._replace(precedes_accident=True).path.hardlink_to(file)
 
     def content(self) -> Vector:
         """Read the flat model. Raises JournalError."""
@@ -142,6 +147,7 @@ class OlderModels:
         self._place = place
         self._held = held
         self._noted: tuple[int, int] | None = None  # the stage and the rounds of the last model
+        self._latest: list[tuple[OlderModel, str]] = []  # the last two models, each with the key of its array
         self._lineage: Lineage = ()
         self._links = ModelLinks(home)
 
@@ -159,7 +165,16 @@ class OlderModels:
         self._noted = position
         stamp = stamp_of(self._lineage, common.version)
         present = OlderModel(*position, common.digest, self._home, stamp=stamp)
+        self._latest = [*self._latest[-1:], (present, array_key(common.content, common.digest))]
         await self._links.note(present, nbytes(state.held()), partial(self._file_of, common))
+
+    def keep_before(self, stage: int, rounds: int) -> None:
+        """Keep the model before a spoilt mean. Its held file lasts until a further state is saved. Raises OSError."""
+        for model, key in reversed(self._latest):
+            file = self._held.file_with(key)
+            if model.stage == stage and model.rounds < rounds and file is not None:
+                model.keep_before_accident(self._place / file)
+                return
 
     def _file_of(self, common: StepResult) -> Path | None:
         file = self._held.file_with(array_key(common.content, common.digest))

@@ -13,6 +13,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.noise import GroupNoise
+from p2pfl.script.backend.run_stop import RunStop
 from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.sums.trees.flat import FlatTree
@@ -62,6 +63,9 @@ class LoopBackend(Protocol):
     node: Node
     gate: Gate
     noise: GroupNoise
+    stop: RunStop
+    stage: int
+    """That of this loop in the script, from `opening` on."""
     form: FlatTree[Any]
     """The containers and types of the model, once the loop is open."""
 

@@ -17,6 +17,3 @@ class Stops(Protocol):
 
     def stop(self, word: Word, cause: str, cure: str) -> None:
         """Raise PolicyError, unless the site accepts `word`."""
-
-    def stop_for_good(self, word: Word, cause: str, cure: str) -> None:
-        """`stop`, for a harm that only a mean has shown."""

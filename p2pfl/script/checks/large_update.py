@@ -125,7 +125,7 @@ class LargeUpdateCheck:
                     f"this site has changed the {part.name} far more than their size and than the other sites have, "
                     "which has ruined the global model"
                 )
-                self._stops.stop_for_good("large_update", cause, f"{_CURE}, and begin a new run")
+                self._stops.stop("large_update", cause, f"{_CURE}, and begin a new run")
 
     def _sample(self, content: TreeBytes, part: _Part) -> Sample:
         leaves = [(self._layout.entries(content, at), self._layout.leaves[at].dtype) for at in part.leaves]

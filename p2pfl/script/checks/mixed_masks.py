@@ -50,9 +50,7 @@ class MaskCheck:
     def _refuse_fractions(self, content: TreeBytes, masks: list[int]) -> None:
         if names := [self._layout.leaves[at].name for at in masks if _has_others(self._values(content, at))]:
             cause = f"the sites have pruned {joined(names, most=3)} differently, so the mean of 0 and 1 has fractions"
-            self._stops.stop_for_good(
-                "mixed_masks", cause, "prune the global model at the top of a round, in a new run"
-            )
+            self._stops.stop("mixed_masks", cause, "prune the global model at the top of a round, in a new run")
 
     def _values(self, content: TreeBytes, at: int, most: int | None = None) -> Vector:
         return values_of(self._layout.entries(content, at)[:most], self._layout.leaves[at].dtype)

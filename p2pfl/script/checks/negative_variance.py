@@ -35,7 +35,7 @@ class VarianceCheck:
         cure = "make it a buffer or give it the key running_var, so that momentum and bits spare it, in a new run"
         if variances := list(filter(is_named_variance, names)):
             cause = f"the mean has made the variance {joined(variances)} negative"
-            stops.stop_for_good("negative_variance", cause, cure)
+            stops.stop("negative_variance", cause, cure)
         elif names:
             found = f"the mean has made {joined(names)} negative, which your training never has"
             return Note(f"{found}; if that is a variance, {cure}")

@@ -97,6 +97,9 @@ class GroupEntry(ProcessEntry[Program]):
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
+        self.program.stop.open()
+        self._stack.callback(self.program.stop.close)
+        member.start(self.program.stop.raise_once_stopped())
         await self._compare_start(member.node.members.own.run, site.run.home, site.gate)
         await self.program.noise.adopt(self._options.noise)
         self._track(site.run.home)

@@ -225,11 +225,13 @@ class GroupRounds[ModelT]:
             self._script.refuse_edit(self._backend.gate)
         training = await self._next_training()
         if training is None:
+            await self._backend.stop.confirm()  # before `close`, which would record the loop as finished
             self._is_finished = True
             self.close()
             if self._round is None:  # the script has had no round at all, which its user may not expect
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
+        self._backend.stop.raise_if_stopped()
         self._script.check_saved(self._backend.gate)  # a scheduler may have stepped after the mean
         self._backend.note_training(is_first=self._round is None)
         self._enter(training)
@@ -351,11 +353,11 @@ class GroupRounds[ModelT]:
         if self._calls.is_followed(due.number):
             return RoundTraining(due.number + 1, TravellingMean(self._calls, call))
         # The loop is about to end, or the group has gone on. There is no training to overlap, so the script waits.
-        with program.turn():
+        with program.turn(), self._backend.stop.awaiting(self._backend.stage, due.number + 1, has_update=True):
             common = await self._calls.mean(call)
         if common is None:
             return await self._repeat(RoundLost(due.number))
-        self._checks.check_model(common.content)
+        self._check_model(common)
         return await self._from_global_model(due.number)
 
     # -- the mean ----------------------------------------------------------------------------------------------------
@@ -425,8 +427,10 @@ class GroupRounds[ModelT]:
         self, number: int, read: Callable[[], FlatTree[Any]], weight: float, skips: RoundSkips
     ) -> RoundEnd:
         """Wait for the mean of the whole model, and load it."""
-        with self._backend.averaging():
+        awaiting = self._backend.stop.awaiting(self._backend.stage, number + 1, has_update=weight > 0)
+        with self._backend.averaging(), awaiting:
             self._enter(RoundAveraging(number))
+            self._backend.stop.raise_if_stopped()  # a further mean could replace the model before the spoilt one
             is_bad = await skips.is_bad_update(read, weight, self._taken)
             if is_bad:
                 weight = 0.0
@@ -440,7 +444,7 @@ class GroupRounds[ModelT]:
                 # `_repeat` needs the trained weights, which the rest of the round may change.
                 self._enter(RoundLost(number, self._flat().content))
             else:
-                self._checks.check_model(mean.model.content)
+                self._check_model(mean.model)
         # If the loop was closed during the wait, the model belongs to the script again.
         if not isinstance(self._phase, LoopClosed):
             self._load_after(mean)
@@ -458,6 +462,10 @@ class GroupRounds[ModelT]:
         self._load(mean.model or self._backend.common)
         if own is not None:
             self._put(own)
+
+    def _check_model(self, model: GlobalModel) -> None:
+        with self._backend.stop.judging(self._backend.stage, model.rounds):
+            self._checks.check_model(model.content)
 
     def weight_of_call(self, read: Callable[[], FlatTree[Any]], weight: float) -> float:
         """The weight with which the script's pooled value is added, within this loop or after it."""
@@ -479,7 +487,7 @@ class GroupRounds[ModelT]:
         """Load the fragment that has arrived, and keep the training of the others. Returns a copy of the model."""
         travelling.check_rest(self._taken, common)
         self._taken = common
-        self._checks.check_model(common.content)
+        self._check_model(common)
         own = self._flat()
         if own.layout.digest == self._backend.form.layout.digest:  # otherwise the next mean names the difference
             own.content[travelling.places] = common.content[travelling.places]

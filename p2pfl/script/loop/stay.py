@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
-from p2pfl.errors import UserError, require
+from p2pfl.errors import PolicyError, UserError, require
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.status.pooled import PooledHistory, PooledNumber
 from p2pfl.host.monitoring.health import HealthChanged
@@ -28,6 +28,7 @@ from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.empty_result import LastResult
 from p2pfl.script.backend.interface import LoopBackend
 from p2pfl.script.backend.noise import GroupNoise
+from p2pfl.script.backend.run_stop import RunStop
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.tree_calls import TreeCall
 from p2pfl.script.loop.argument_words import advice_in_arguments
@@ -114,6 +115,7 @@ class MemberProgram(Protocol):
 
     last: LastResult | None
     noise: GroupNoise
+    stop: RunStop
 
     @property
     def step(self) -> int: ...
@@ -214,7 +216,7 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         try:
             with advice_in_arguments(self._options):
                 backend = await self._new_backend(settings)
-            backend.gate.repeat_stop()
+            backend.stop.raise_if_stopped()
             if self._starts is not None:
                 self._starts.begin_loop(settings.count)
         except Exception:
@@ -304,11 +306,23 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
                 if was_running:
                     await asyncio.wait([self._admission])
             if self.program is not None and self.node.is_running:
+                await self._settle_stop(self.program.stop, error)
                 # A second start may be meant for sites that have missed the end, and only a good leave waits for them.
                 serves_late_sites = self._starts is not None and self._starts.is_stopped_at_end
                 await self._leave(self.program, None if serves_late_sites and self._has_left_before else error)
                 if error is None and self._starts is not None:
                     self._starts.leave(is_finished=self._is_run_finished)
+
+    async def _settle_stop(self, stop: RunStop, error: type[BaseException] | None) -> None:
+        """Raises PolicyError, since a script that has left its loop by `break` has not asked about its last mean."""
+        try:
+            if error is None and not stop.is_stopped:
+                await stop.confirm()
+        except PolicyError:
+            self._outcome = "failed"
+            raise
+        finally:
+            await stop.hand_on()
 
 
 def _say(line: str) -> None:

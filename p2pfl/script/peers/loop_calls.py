@@ -72,6 +72,7 @@ class LoopCalls:
         self.node = program.member.node
         self.gate = program.noise.gate
         self.noise = program.noise
+        self.stop = program.stop
         self.stage = 0  # until `opening`
         self.form: FlatTree[Any]
         self.replayed: RoundStart | None = None
@@ -462,7 +463,8 @@ class LoopCalls:
             # Without masks, or if it has fetched the result, a member does not know the total weight.
             total = self._member.commits.total_weight(common) or weight * len(common.seats)
             own = MeanShare(len(common.seats), weight / total, self._settings.momentum)
-            self._checks.check_share(common.content, own)
+            with self.stop.judging(self.stage, common.rounds):
+                self._checks.check_share(common.content, own)
         return common
 
     async def finish(self, rounds: int | None) -> None:
@@ -479,7 +481,7 @@ class LoopCalls:
             self.program.move_to(self.stage - 1)
             return
         end = LoopEnd(self.common.rounds, self._settings.count)
-        if self._starts is not None:
+        if self._starts is not None and not self.stop.is_stopped:  # accepting the stop may need an edit of the script
             self._starts.end_loop(end.rounds, is_over=end.rounds >= self._end)
         deferred_seconds = asyncio.get_running_loop().time() - self._deferred_since
         if deferred_seconds >= GRACE_SECONDS and not (self._settings.is_endless or self._is_over):

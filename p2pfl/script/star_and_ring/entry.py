@@ -67,7 +67,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             self._refuse_plain_updates()
         if self._course.shape.noise.plain:  # With the course's own noise, only `ScriptSeat.running` checks the policy.
             checked_policy(self._policy, is_masked=self._course.is_masked, has_folder=options.folder is not None)
-        self._seat: ScriptSeat  # `_open_site` makes it, and the next.
+        self._seat: ScriptSeat  # `_open_site` makes it, and the next two.
+        self._gate: Gate
         self._neighbours: Neighbours
         self._backend: CourseLoop | None = None
         self._coordinators: list[asyncio.Event] = []  # Each is set when a server in this process has ended.
@@ -160,7 +161,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         options = self._place.node_options()
         process = self._place.process(options)
         self._stack.callback(process.close)
-        self._seat = ScriptSeat(self._course, options, process)
+        self._gate = Gate(self._policy, options.runs)
+        self._seat = ScriptSeat(self._course, options, process, self._gate)
         if self._options.folder is not None:
             self._seat.shown_folder = str(self._options.folder)
         self._neighbours = Neighbours(self._seat.meeting)
@@ -211,6 +213,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
                 # `Node.linked_to` ends this wait, and so do the hub's news and the records of other nodes.
                 await seat.until(lambda: not self._neighbours.dial_missing())
         self.program = CourseProgram(seat, GroupNoise(self._noise_site()))
+        seat.start(seat.stop.raise_once_stopped)
         await self._compare_start(seat.home.facts.run, seat.home.path, self.program.noise.gate)
         await self.program.noise.adopt(self._options.noise)
         self._track(seat.home.path)
@@ -229,7 +232,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             node=seat.node,
             # A course with noise of its own keeps the policy's rules about noise itself; see `_open_site`.
             policy=self._policy if self._course.shape.noise.plain else Policy(),
-            gate=Gate(self._policy, seat.home.path),
+            gate=self._gate,
             run=seat.home.facts.run,
             home=seat.home.path,
             seat_in_trial=lambda: None if Launched.here() is None else self.index,

@@ -83,6 +83,8 @@ class CourseLoop:
         self.node = program.seat.node
         self.gate = program.noise.gate
         self.noise = program.noise
+        self.stop = program.stop
+        self.stage = int(ScriptStage.LOOP)
         self._program = program
         self._report = program.report
         self._seat = program.seat
@@ -128,9 +130,8 @@ class CourseLoop:
     @property
     def place(self) -> LoopPlace:
         home = self._home
-        stage = int(ScriptStage.LOOP)
         skips_rounds = not self._course.is_in_step
-        place = LoopPlace(str(home.path), stage, home.facts.run, skips_rounds, self._is_replay)
+        place = LoopPlace(str(home.path), self.stage, home.facts.run, skips_rounds, self._is_replay)
         if self._last_counted is None:
             return place
         return place._replace(last_counted=self._last_counted, is_last_known=True)
@@ -569,7 +570,8 @@ class CourseLoop:
             after = await self._trainings.site_model(weights, mixed.round + 1)
         if after.rounds == before.rounds + 1:
             total = record.weight if record.weight > weight else weight * record.members  # a course may ignore weights
-            self._checks.check_share(after.content, MeanShare(record.members, weight / total))
+            with self.stop.judging(self.stage, after.rounds):
+                self._checks.check_share(after.content, MeanShare(record.members, weight / total))
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -586,7 +588,7 @@ class CourseLoop:
         if not was_entered:  # The loop has failed to open, so there is no round to end and no exit to report.
             return
         self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
-        if self._starts is not None:
+        if self._starts is not None and not self.stop.is_stopped:  # accepting the stop may need an edit of the script
             self._starts.end_loop(self.common.rounds, is_over=self.common is self._final.model)
         leaving = None
         if self.common is not self._final.model:

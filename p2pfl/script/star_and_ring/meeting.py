@@ -133,6 +133,10 @@ class ScriptMeeting:
         """Whether a peer is linked and in this run. A node keeps its id over runs, but not its links."""
         return peer.connected and self._links.get(peer) is peer.active
 
+    def is_member(self, peer: Peer) -> bool:
+        """Whether a peer is here, and has a seat. Any node can name a run."""
+        return self.is_here(peer) and (peer.id == self.home.facts.hub or self.seat_of(peer) is not None)
+
     def news_of(self, peer: Peer) -> RunNews | None:
         return self._latest.get(peer)
 

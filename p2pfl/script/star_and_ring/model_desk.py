@@ -104,6 +104,10 @@ class ModelDesk:
         else:
             self._is_saved = True
 
+    def keep_before(self, stage: int, rounds: int) -> None:
+        """See `StopPlace.keep_model_before`."""
+        self._file.keep_before(stage, rounds)
+
     async def final_model(self) -> dict[str, Floats]:
         """The model with which this node's course has ended."""
         return await asyncio.to_thread(load_file, self._meeting.home.path / COURSE_RUN / "model.safetensors")

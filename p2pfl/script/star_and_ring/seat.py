@@ -39,9 +39,11 @@ from p2pfl.journal.owned import make_owned_folder
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.outlasting import outlast_cancellations
+from p2pfl.privacy.gate import Gate
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.steering import Steering
 from p2pfl.script.backend.first_comparison import FirstComparison
+from p2pfl.script.backend.run_stop import RunStop, StopPlace
 from p2pfl.script.star_and_ring.adder import ScriptAdder
 from p2pfl.script.star_and_ring.attendance import StarAttendance, place_in_run
 from p2pfl.script.star_and_ring.course import ScriptCourse
@@ -99,8 +101,10 @@ class ScriptSeat:
     The script never awaits these tasks. So all of its waits go through `until`, which raises the first error of any.
     """
 
-    def __init__(self, course: ScriptCourse, options: NodeOptions, process: NodeProcess) -> None:
-        """`options`: see `at_home`. Raises UserError and JournalError."""
+    def __init__(
+        self, course: ScriptCourse, options: NodeOptions, process: NodeProcess, gate: Gate | None = None
+    ) -> None:
+        """`options`: see `at_home`. `gate`: that of this seat's script, if any. Raises UserError and JournalError."""
         self.course = course
         self.process = process
         self.node = process.node
@@ -118,6 +122,8 @@ class ScriptSeat:
         self.means = MeanBook(self.meeting, self.results)
         self.desk = ModelDesk(self.meeting)
         self.places = Whereabouts(self.meeting, self.means)
+        place = StopPlace(self.node, self.home.path, self.meeting.is_member, self._adds, self.desk.keep_before)
+        self.stop = RunStop(place, gate)
         self.finished = FinishedRuns(self.node, course, self.home.path.parent.parent, options, self.meeting)
         self.meeting.seat_in_finished = self.finished.seat_for
         self.missed = EndWatch(self.meeting, self.places, self.results)
@@ -147,6 +153,9 @@ class ScriptSeat:
         # A simulation switches to a script's globals for the tasks that the script starts. Ours need this context.
         self._context = copy_context()
         self._failure: Exception | None = None
+
+    def _adds(self) -> bool:
+        return self.places.adder() == self.node.id
 
     @cached_property
     def floors(self) -> SiteMinimums:
@@ -301,6 +310,7 @@ class ScriptSeat:
         if self.course.shape.waits_for_sites:
             self._open_exchange()
         self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
+        self.stop.open()  # It ends with the node, which serves only this run.
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
         for work in (self.meeting.spread, adder.serve, self._steer, self._keep_saving):

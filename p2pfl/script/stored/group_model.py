@@ -32,6 +32,7 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.script.backend.models import frozen_digest
+from p2pfl.script.backend.stop_record import StopRecord
 from p2pfl.script.loop.last_start import endless_loop_in
 from p2pfl.script.stored.last_model import LAST_MODEL, LastModel, last_model_in
 from p2pfl.sums.trees.layout import TreeLayout
@@ -60,10 +61,15 @@ class StoredModel:
     warnings: list[str]
     older: list[OlderModel]
     """The other rounds of its loop that the folder has, without the last one."""
+    is_first_weights: bool = False
+    """Whether it is a loop's model after no round among peers. That may be the own model of one site."""
 
 
 def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
-    """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError."""
+    """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError.
+
+    While a stop that has followed a mean is open, the default is the latest model before that mean.
+    """
     if fetched := fetched_runs(path):
         require(len(fetched) == 1, f"{path} has several runs; name one of {', '.join(map(str, fetched))}")
         require(round is None and loop is None, f"{path} has only its final model; leave out round and loop")
@@ -86,7 +92,10 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
         return StoredModel(run.home, _tensors(result, result.content), description, _warnings(run, state, result), [])
     loops = {each.call.position.stage // 2 + 1: each for each in state.loops}
     is_chosen = loop is not None
-    loop = max(loops) if loop is None else loop
+    stopped = _open_stop(run.home)
+    stopped_loop = None if stopped is None else stopped.stop.stage // 2 + 1
+    if loop is None:
+        loop = stopped_loop if stopped_loop in loops else max(loops)
     require(loop in loops, f"loop is {loop!r}, but {run.path} has only {_numbers('loop', sorted(loops))}; choose one")
     common = loops[loop]
     kept = (model for model in older_models_in(run.home) if model.stage == common.call.position.stage)
@@ -94,7 +103,11 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     older = {model.rounds: model for model in kept if model.rounds < common.rounds}
     is_endless = endless_loop_in(run.home) == loop
     # The first weights of a later loop may be the result of an earlier one.
-    round = _chosen_round(run.path, round, [*older, common.rounds], needs_mean=is_endless and loop == 1)
+    stored = [*older, common.rounds]
+    stop_warnings = []
+    if round is None and stopped is not None and loop == stopped_loop:
+        stored, stop_warnings = _before_stop(run.path, stopped, stored)
+    round = _chosen_round(run.path, round, stored, needs_mean=is_endless and loop == 1)
     content = common.content if round == common.rounds else _older_content(older.pop(round))
     description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
@@ -102,7 +115,22 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     earlier = {number: loops[number] for number in sorted(loops) if number < loop}
     tensors, notes = _with_earlier(common, _tensors(common, content), earlier, is_chosen=is_chosen)
     warnings = [] if is_endless else _warnings(run, state, common)
-    return StoredModel(run.home, tensors, description, [*warnings, *notes], [*older.values()])
+    warnings = [*(stop_warnings or warnings), *notes]
+    return StoredModel(run.home, tensors, description, warnings, [*older.values()], is_first_weights=round == 0)
+
+
+def _open_stop(home: Path) -> StopRecord | None:
+    """The stop that has followed the mean of a round, unless it is accepted."""
+    record = StopRecord.stored_in(home)
+    return record if record is not None and record.stop.rounds and not record.is_accepted else None
+
+
+def _before_stop(path: Path, stopped: StopRecord, stored: list[int]) -> tuple[list[int], list[str]]:
+    """The stored rounds before a spoilt mean, and the warning for a user who gets the last of them."""
+    cause = f"{path} is stopped with {stopped.stop.word}: {stopped.cause}"
+    before = [each for each in stored if each < stopped.stop.rounds]
+    require(bool(before), f"{cause}; it has no earlier model, so {_OTHER_HOST}, or name a round")
+    return before, [f"{cause}; so this is the model after round {before[-1]}"]
 
 
 def _chosen_round(path: Path, round: int | None, stored: list[int], *, needs_mean: bool) -> int:
@@ -211,6 +239,13 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
     warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
     has_ended = (folder / MODEL).exists()
     older = {model.rounds: model for model in older_models_in(folder.parent)}
+    stopped = _open_stop(folder.parent)
+    stop_warnings: list[str] = []
+    if round is None and stopped is not None:
+        rounds = sorted({*older, _last_model(folder, journal, [*older]).rounds})
+        rounds, stop_warnings = _before_stop(folder.parent, stopped, rounds)
+        round = _chosen_round(folder.parent, None, rounds, needs_mean=shape.is_endless)
+    warnings += stop_warnings
     params = None  # It stays None for the final model.
     if round in older:
         params = _older_content(older.pop(round))
@@ -230,7 +265,7 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
         arrays = ArrayLayout(first.layout).views(params)
         owner = "this site's own" if shape.flow == "peers" else "the global"
         description = f"{owner} model after round {round}"
-    if not (has_ended or shape.is_endless):
+    if not (has_ended or shape.is_endless or stop_warnings):
         warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
     specs = [spec_of(name, array) for name, array in arrays.items()]

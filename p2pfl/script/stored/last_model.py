@@ -1,12 +1,14 @@
 """Stores the last global model of a run with a server or in gossip. Among peers, the held states have it.
 
 The model is one flat vector in `last-model.safetensors`. Each round replaces that file by a rename, so another process
-can read it at any time, and an older model is a hard link to it.
+can read it at any time, and an older model is a hard link to it. So is `previous-model.safetensors`, since a site
+may yet find that the last mean is spoilt.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +23,7 @@ from p2pfl.system.offload import offload
 __all__ = ["LAST_MODEL", "LastModel", "LastModelFile", "last_model_in"]
 
 LAST_MODEL = "last-model.safetensors"
+_PREVIOUS_MODEL = "previous-model.safetensors"
 _STAGE = 1  # Such a run has one loop.
 
 
@@ -49,6 +52,7 @@ class LastModelFile:
     def __init__(self, home: Path, trainings: int) -> None:
         self.kept: OlderModel | None = None
         """The model that this process has written last."""
+        self._previous: OlderModel | None = None
         self._home = home
         self._trainings = trainings
         self._disk = member_disk(home)
@@ -64,11 +68,30 @@ class LastModelFile:
                 return
             if self.kept is None or rounds <= self.kept.rounds:
                 await self._drop_replaced(model)
+            self._link_previous()
             keys = {"params": array_key(params, model.digest)}  # as in a held file, for `OlderModel.content`
             about = {"arrays": keys, "rounds": rounds, "trainings": self._trainings}
             await self._disk.write(LAST_MODEL, *await dumped({"params": params}, about, {"params": model.digest}))
             self.kept = model
             await self._links.note(model, params.nbytes, lambda: self._home / LAST_MODEL)
+
+    def _link_previous(self) -> None:
+        """Call it before a write. The former link goes first, so that the disk never needs room for three models."""
+        self._previous = None
+        with suppress(OSError):  # `ModelLinks` warns of a file system without hard links.
+            (self._home / _PREVIOUS_MODEL).unlink(missing_ok=True)
+            if self.kept is not None:
+                (self._home / _PREVIOUS_MODEL).hardlink_to(self._home / LAST_MODEL)
+                self._previous = self.kept
+
+    def keep_before(self, stage: int, rounds: int) -> None:
+        """Keep the model before a spoilt mean. Raises OSError."""
+        # While both are the same model, a write may be replacing the last one.
+        last = None if self.kept == self._previous else self.kept
+        for model, name in (last, LAST_MODEL), (self._previous, _PREVIOUS_MODEL):
+            if model is not None and model.stage == stage and model.rounds < rounds:
+                model.keep_before_accident(self._home / name)
+                return
 
     async def _drop_replaced(self, present: OlderModel) -> None:
         """A server that has restored a backup makes its rounds again, with other models."""

@@ -92,6 +92,7 @@ def _model_of(run: StoredGroupRun, *, is_stopped: bool) -> StoredModel | None:
             return None
         loop = max(numbers)
     try:
-        return stored_model(run.path, loop=loop)
+        model = stored_model(run.path, loop=loop)
     except ConfigError:
         return None
+    return None if is_stopped and model.is_first_weights else model  # a stop after the first mean leads back to them

@@ -1,7 +1,5 @@
 """The stops that only a mean can prove, and a run that resumes after a stop; the rest is in rows_updates.py."""
 
-import asyncio
-
 import pytest
 import torch
 from torch.nn.utils import prune
@@ -44,7 +42,7 @@ def test_a_site_does_not_go_on_from_a_mean_that_it_has_spoilt(row, word, topolog
     with pytest.raises(PolicyError, match="new run") as raised:
         trial.run(monkeypatch)
     assert (raised.value.rules, trial.scripts[1].means) == ((word,), 0)
-    assert trial.stopped == {1} or word == "mixed_masks", "any site knows that such a mask of torch's is spoilt"
+    assert 1 in trial.stopped
     assert Trial(row, topology).run(monkeypatch, accept=[word])[1].means == row.rounds
 
 
@@ -67,15 +65,10 @@ async def test_a_restart_does_not_go_on_from_mixed_masks(tmp_path):
 
 async def test_a_mended_script_does_not_go_on_from_a_mean_that_it_has_ruined(tmp_path):
     hosts = Hosts(4, tmp_path)
-    for number in range(4):
-        hosts.start(number, program_of(UnscaledBeforeANorm))
-    for cause in "^this site has changed", "^in an earlier start.*new run":
-        with pytest.raises(PolicyError, match=cause):
-            await hosts.tasks[1]
-        hosts.start(1, program_of(Plain))
-    for task in hosts.tasks.values():
-        task.cancel()
-    await asyncio.wait(hosts.tasks.values())
+    for row, cause in (UnscaledBeforeANorm, "this site has changed"), (Plain, "after the mean of round 1, this site"):
+        errors = await hosts.run(program_of(row))
+        assert [each.rules for each in errors] == [("large_update",)] * 4
+        assert str(errors[1]).startswith(cause)
 
 
 async def test_the_others_wait_for_a_stopped_site_and_its_mended_script_resumes(tmp_path):

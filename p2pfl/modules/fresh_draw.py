@@ -164,7 +164,7 @@ class _PrivateDraws(UncompiledMode):
 
     def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), keywords: Any = None) -> Any:
         keywords = keywords or {}
-        is_in_place = torch.Tag.inplace in operation.tags
+        is_in_place = operation.overloadpacket.__name__.endswith("_")
         if is_in_place and given[0].is_meta:  # torch would import its compiler to do nothing
             return given[0]
         if torch.Tag.nondeterministic_seeded not in operation.tags:

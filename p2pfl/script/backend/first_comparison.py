@@ -10,7 +10,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -144,7 +143,7 @@ class FirstComparison:
         # Each answer checks one guess, so a site gets only one.
         by_site = {each.site: each for each in replies if each is not None and len(each.proofs) == len(tests)}
         answers = [each for site, each in by_site.items() if site != self._node.id]
-        unproven = set()
+        unproven: set[int] = set()
         for at, test in enumerate(tests):
             if not any(test.is_proven(each.site, *each.proofs[at]) for each in answers):
                 unproven.update(tested[at])
@@ -200,9 +199,8 @@ class FirstComparison:
         return all(self._guesses[peer.id, number] <= _MOST_GUESSES for number in tested)
 
     async def _own_answer(self, own: FirstTensors, question: FirstQuestion, asker: str) -> SiteAnswer:
-        reading = partial(offload, own.layout.numel)
-        await reading(lambda: [*map(own.sketch, question.grids)])
-        drawn = await reading(own.drawn, sorted(set(question.drawn).intersection(own.parameters)))
+        await offload(own.layout.numel, lambda: [*map(own.sketch, question.grids)])
+        drawn = await offload(own.layout.numel, own.drawn, sorted(set(question.drawn).intersection(own.parameters)))
         marks = {at: own.mark(at, question.grids[at]) for at in own.matrices if at in question.grids}
         proofs = []
         for group, point in question.tests:

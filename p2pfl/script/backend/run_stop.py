@@ -28,6 +28,7 @@ __all__ = ["AskJudging", "Judging", "RunStop", "StopPlace", "TellStop"]
 
 _ANSWER_SECONDS = 5.0  # as for a goodbye; a node that takes longer is frozen, or busy with its script
 _JUDGING_SECONDS = 60.0  # for a site that has said that it still waits for the mean, which may be large
+_FINDERS_LEAD_SECONDS = 3.0  # a job, a launch and a simulation name the first site that fails, which must be the finder
 
 
 class Judging(Message, reveals=Reveals.NOTHING):
@@ -140,6 +141,8 @@ class RunStop:
         """Call it before the node ends. It waits until all members know of a stop, also those behind a relay."""
         if self._record is not None and self.is_stopped:
             await self._poll(self._record.stop.mean)
+            if not self._record.is_own:
+                await asyncio.sleep(_FINDERS_LEAD_SECONDS)
 
     # -- the stop ----------------------------------------------------------------------------------------------------
 

@@ -42,7 +42,7 @@ def test_a_site_does_not_go_on_from_a_mean_that_it_has_spoilt(row, word, topolog
     with pytest.raises(PolicyError, match="new run") as raised:
         trial.run(monkeypatch)
     assert (raised.value.rules, trial.scripts[1].means) == ((word,), 0)
-    assert 1 in trial.stopped
+    assert "another site" not in str(raised.value), "a simulation raises the error of a site that has found it"
     assert Trial(row, topology).run(monkeypatch, accept=[word])[1].means == row.rounds
 
 

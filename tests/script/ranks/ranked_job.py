@@ -171,7 +171,7 @@ def trees_keep_their_kinds():
     weight = (model.module if SITE == 1 else model)[1].weight
     with torch.no_grad():
         weight.fill_(SITE)
-    with group_of("trees") as group:
+    with group_of("trees", accept="other_first_weights") as group:
         mean = group.average({"weight": weight, "rest": (np.full(2, SITE + 10.0 * (RANK % 2)), SITE)}, weight=1)
         assert mean["rest"][0].tolist() == [1, 1] and mean["rest"][1] == 1
         assert isinstance(mean["weight"], DTensor) == (SITE == 0) and mean["weight"].dtype == torch.bfloat16

@@ -4,6 +4,7 @@ import runpy
 
 import pytest
 
+from tests.group.members import Hosts
 from tests.releases.kit import ELEVENTH, RELEASES, releases, unpacked
 
 pytestmark = pytest.mark.slow
@@ -12,6 +13,8 @@ pytestmark = pytest.mark.slow
 @releases(ELEVENTH, RELEASES[-1], since=ELEVENTH)
 async def test_a_stored_training_goes_on_as_a_plain_loop_does(release, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("optimizers", tmp_path, release))
+    # The kit of the tests is among the program's own modules, and has been edited since.
+    monkeypatch.setattr(Hosts, "defaults", {"accept": "changed_run"})
     program = runpy.run_path("optimizer_program.py")
     trained = await program["play"](6)
     plain = program["Training"]()

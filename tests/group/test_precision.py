@@ -72,8 +72,8 @@ async def test_buffers_doubles_and_tensors_of_a_few_entries_stay_precise():
 async def test_a_bare_mean_of_a_short_tensor_stays_precise(is_in_round):
     async def program(group, number):
         async def later_mean():
-            await group.average(np.zeros(4096, np.float32), weight=1)
-            return await group.average(uneven(number), weight=WEIGHTS[number])
+            await group.average(np.zeros(4096, np.float32), weight=1, name="short")
+            return await group.average(uneven(number), weight=WEIGHTS[number], name="short")
 
         if not is_in_round:
             return await later_mean()

@@ -39,14 +39,17 @@ async def test_the_round_of_a_small_model_takes_seven_round_trips():
     async def program(group, number):
         clock = asyncio.get_running_loop().time
         model = np.zeros(10_000, np.float32)  # a course would add it by slices
-        async for round in group.rounds(model, 2):
-            began = clock()
+        starts = []
+        async for round in group.rounds(model, 3):
+            starts.append(clock())
             model += number
             await round.average()
-        return clock() - began
+        return starts[2] - starts[1], clock() - starts[2]
 
-    seconds = await Hosts(4, latency=LATENCY).run(program)
+    seconds, last_seconds = zip(*await Hosts(4, latency=LATENCY).run(program), strict=True)
     assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
+    # After the last mean, each site asks whether another one has found it spoilt.
+    assert max(last_seconds) == pytest.approx(9 * 2 * LATENCY, abs=LATENCY / 2)
 
 
 @pytest.mark.smoke

@@ -69,4 +69,5 @@ class TensorSketch:
 def _weights() -> Vector:
     """Uniform numbers with the mean 0 and the variance 1. A hash gives the same ones in every release of NumPy."""
     drawn = np.frombuffer(hashlib.shake_128(b"first weights").digest(2 * _BLOCK * _PROJECTIONS), "<i2")
-    return drawn.reshape(_BLOCK, _PROJECTIONS) * (math.sqrt(3) / 2**15)
+    weights: Vector = drawn.reshape(_BLOCK, _PROJECTIONS) * (math.sqrt(3) / 2**15)
+    return weights

@@ -42,7 +42,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         self._loops = loops
         self._speaker: ProcessEntry[Any]
         self._tree: SplitTree  # the model as it was read last
-        self._frozen = ""
+        self._gathered_digest = ""
         self._wanted: TreeBytes | None = None  # the speaker's loop has put it into the model, during the present call
         self._given_out: TreeBytes | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
@@ -70,7 +70,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
             await self._compare(self._copies.refuse_plain_shards, call)
             await self._compare(self._copies.check_start, call)
             frozen = self._voice.ranks.gathered(call, self._model.frozen())
-            self._frozen = await asyncio.to_thread(frozen_digest, frozen)
+            self._gathered_digest = await asyncio.to_thread(frozen_digest, frozen)
         number = await self._spoken(call, self._speak_number)
         if number is None:
             self.close()
@@ -198,7 +198,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         return self._flat()
 
     def _frozen_digest(self) -> str:
-        return self._frozen
+        return self._gathered_digest
 
     def _put(self, content: TreeBytes) -> None:
         self._wanted = content

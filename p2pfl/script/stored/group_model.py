@@ -104,7 +104,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     is_endless = endless_loop_in(run.home) == loop
     # The first weights of a later loop may be the result of an earlier one.
     stored = [*older, common.rounds]
-    stop_warnings = []
+    stop_warnings: list[str] = []
     if round is None and stopped is not None and loop == stopped_loop:
         stored, stop_warnings = _before_stop(run.path, stopped, stored)
     round = _chosen_round(run.path, round, stored, needs_mean=is_endless and loop == 1)

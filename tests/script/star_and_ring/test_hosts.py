@@ -15,7 +15,7 @@ from p2pfl.course.status.sent import read_sent
 from p2pfl.errors import ConfigError
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
-from tests.group.members import all_of
+from tests.group.members import all_of, as_after_a_kill
 from tests.modules.jobs import run_job
 
 PAIR = 'course = {name = "dpsgd", rounds = 2}\ntopology = {family = "full", n = 2}\n'
@@ -61,6 +61,7 @@ def test_two_ranks_are_one_site(hosts, tmp_path, monkeypatch):
 @pytest.mark.sockets(patient=True)
 async def test_a_group_within_asyncio_prints_nothing_and_keeps_its_folder_to_its_topology(hosts, monkeypatch, capsys):
     async def site(number):
+        as_after_a_kill()
         async with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}", masked=False) as group:
             async for round in group.rounds(w := np.zeros(1), 2):
                 w += group.index

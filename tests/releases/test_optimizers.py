@@ -5,12 +5,12 @@ import runpy
 import pytest
 
 from tests.group.members import Hosts
-from tests.releases.kit import ELEVENTH, RELEASES, releases, unpacked
+from tests.releases.kit import ELEVENTH, TWELFTH, unpacked
 
 pytestmark = pytest.mark.slow
 
 
-@releases(ELEVENTH, RELEASES[-1], since=ELEVENTH)
+@pytest.mark.parametrize("release", [ELEVENTH, TWELFTH], ids=["11", "12"])
 async def test_a_stored_training_goes_on_as_a_plain_loop_does(release, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("optimizers", tmp_path, release))
     # The kit of the tests is among the program's own modules, and has been edited since.

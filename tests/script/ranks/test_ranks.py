@@ -21,7 +21,8 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     codes, outputs = run_job("tests.script.ranks.ranked_job", 5, tmp_path, *hosts)
     assert codes == [0, 0, 0, -signal.SIGKILL, 0], "\n".join(outputs)
     assert not any("would count" in output for output in outputs)  # it is raised or accepted
-    assert [output.count("is 1 round older") for output in outputs] == [1, 0, 0, 0, 0]
+    accepting = [file for file in tmp_path.rglob("accepted.txt") if "unsaved_state" in file.read_text()]
+    assert [file.relative_to(tmp_path).parts[0] for file in accepting] == ["site0"], "only it lacks a save"
     assert not any("different values" in output for output in outputs)
 
 

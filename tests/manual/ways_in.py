@@ -158,10 +158,9 @@ def comparison(home: Path) -> None:
 
 
 def four_sites(home: Path, site: str, *servers: str) -> None:
-    """Run the script on hosts, until all have one model and can export it. A second start gives that model again."""
+    """Run the script on hosts, until all have one model and can export it. With the word, a second start loads it."""
     Terminal(home).type(KEY, by_name=True)
-    lines = [f"{site} -- --rounds 2"] * 4 + [*servers]
-    terminals = [Terminal(home / str(number)) for number in range(len(lines))]
+    terminals = [Terminal(home / str(number)) for number in range(4 + len(servers))]
     for terminal in terminals:
         shutil.copy(home / "network.key", terminal.folder)
         (terminal.folder / "job.toml").write_text(JOB, "utf-8")
@@ -171,6 +170,8 @@ def four_sites(home: Path, site: str, *servers: str) -> None:
         exchange_ids(terminals[:4], terminals[4])
     ends = set()
     for is_finished in (False, True):
+        word = " --accept changed_run" if is_finished else ""
+        lines = [f"{site}{word} -- --rounds 2"] * 4 + [*servers]
         with ExitStack() as started:
             processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
             for server in terminals[4:]:  # or the sites would wait for one that has failed
@@ -216,7 +217,8 @@ def script(home: Path) -> None:
     terminal.type(f"p2pfl report {run} --html")
     assert "pooled" in (home / "report.html").read_text("utf-8")
     models = re.findall(r"model (\w{16})", terminal.type(f"{LAUNCH} --rounds 3"))
-    models += re.findall(r"model (\w{16})", terminal.type(f"{LAUNCH} --rounds 3"))
+    loading = LAUNCH.replace("launch", "launch --accept changed_run")
+    models += re.findall(r"model (\w{16})", terminal.type(f"{loading} --rounds 3"))
     assert len(models) == 8 and len(set(models)) == 1, models
     member = Terminal(home / "runs/train-launch-4/site-0")
     assert (member.folder / re.findall(r"\S+\.safetensors", member.type(EXPORT))[0]).is_file()

@@ -57,7 +57,7 @@ class LaunchOptions(TopologyChoice):
 
 def launch_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError, and CourseError if a script fails."""
-    given, settings = with_course_settings(LaunchOptions, arguments, "p2pfl launch")
+    given, settings = with_course_settings(LaunchOptions, _with_joined_words(arguments), "p2pfl launch")
     options: LaunchOptions = with_values(LaunchOptions, given | {("course_settings",): settings})
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
     script = python_words(options.script, is_module=options.is_module)
@@ -92,6 +92,18 @@ def launch_command(arguments: list[str]) -> int:
     if folder.exists():
         sys.stdout.write(f"next: {command_line('view', folder)}\n")
     return Exit.DONE
+
+
+def _with_joined_words(arguments: list[str]) -> list[str]:
+    """Tie the words to `--accept`. It takes a list, and so would take the number and the script after them too."""
+    own = [*takewhile(lambda each: each != "-m" and not each.endswith(".py"), arguments)]
+    if "--accept" not in own:
+        return arguments
+    at = own.index("--accept")
+    words = [*takewhile(lambda each: each[:1].isalpha(), own[at + 1 :])]
+    if not words:
+        return arguments
+    return [*arguments[:at], f"--accept={','.join(words)}", *arguments[at + 1 + len(words) :]]
 
 
 def _tell_of_late_options(options: LaunchOptions) -> None:

@@ -46,6 +46,13 @@ def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 @pytest.mark.slow
+def test_accepted_words_leave_the_number_and_the_script_alone(tmp_path, capsys):
+    (script := tmp_path / "train.py").write_text("import p2pfl.host.launched as l; print(*l.Launched.here().accept)")
+    assert main(["launch", "--accept", "changed_run", "unsaved-state", "2", str(script), "--accept", "x"]) == 0
+    assert sorted(capsys.readouterr().out.splitlines()) == [f"[{site}] changed_run unsaved_state" for site in (0, 1)]
+
+
+@pytest.mark.slow
 def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").write_text(FAILING)
     assert main(["launch", "2", str(script), str(tmp_path / "pid")]) != 0

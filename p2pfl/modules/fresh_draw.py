@@ -34,7 +34,7 @@ _TAIL = 7  # standard deviations, which one in 400 billion normal numbers exceed
 
 
 class _Draw(NamedTuple):
-    """What an initialiser has made of one tensor."""
+    """An initialiser's result for one tensor."""
 
     values: Values
     sample: Values

@@ -32,7 +32,7 @@ _MOST_GUESSES = 48  # at one tensor; a comparison makes up to three, and honest 
 
 
 class FirstQuestion(NamedTuple):
-    """What a site wants to know of the others' tensors, which go by their numbers."""
+    """A site's question about the others' tensors, which go by their numbers."""
 
     grids: dict[int, int] = {}  # noqa: RUF012 - nobody changes it
     """See `TensorSketch`. They cover the matrices, and the tensors of the tests."""

@@ -53,7 +53,7 @@ class AskJudging(Request[Judging], reveals=Reveals.NOTHING, task="say whether a 
 
 
 class StopPlace(NamedTuple):
-    """What a topology gives to `RunStop`."""
+    """The parts of a topology that `RunStop` needs."""
 
     node: Node
     home: Path | None

@@ -40,7 +40,7 @@ def script(word, wrong_round, count, *, leaves_by_break=False):
 
 
 async def ends_of(where, topology, program, folder, **options):
-    """What each site returns or raises. The server gets no option, and runs as long as any site does."""
+    """Returns each site's result or error. The server gets no option, and runs as long as any site does."""
 
     async def site(number):
         async with where.group(topology, number, folder=folder / str(number), may_be_left_out=True, **options) as group:

@@ -52,7 +52,8 @@ async def test_two_learners_in_one_process_do_not_restore_each_other(tmp_path):
         return [run.result() for run in runs]
 
     await start(3, is_named=False)
-    assert all(map(is_stop, await start(6, is_named=False)))
+    errors = await start(6, is_named=False)
+    assert all(is_stop(each) and "several of the Adam" in str(each) for each in errors), errors
     wanted = [OnCopy(number).by_hand().model.state_dict() for number in range(2)]
     torch.testing.assert_close(await start(6, is_named=True), wanted)
 

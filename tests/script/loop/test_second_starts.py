@@ -74,7 +74,7 @@ class Sites:
 
 
 async def outcomes(tasks):
-    """What each site returns or raises, and then the server."""
+    """Returns the result or the error of each site, and then of the server."""
     await asyncio.wait(tasks, timeout=3000)
     return [task.exception() or task.result() for task in tasks]
 

@@ -25,5 +25,10 @@ def test_names_are_read_without_their_types():
 
 
 @pytest.mark.slow
-def test_such_a_model_trains():
-    assert p2pfl.simulate(model=Net(64, 10), rounds=3).rounds[-1].metrics["accuracy"] > 0.5
+def test_such_a_model_trains_as_one_without_annotations():
+    annotated = Net(64, 10)
+    plain = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    plain[1].load_state_dict(annotated.state_dict())
+    got, expected = (p2pfl.simulate(model=model, rounds=3).rounds for model in (annotated, plain))
+    assert got[-1].metrics["loss"] == pytest.approx(expected[-1].metrics["loss"])
+    assert got[-1].metrics["loss"] < got[0].metrics["loss"]

@@ -150,6 +150,10 @@ class Ranks:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
 
+    def add_up(self, values: Tensor) -> None:
+        """Replace each rank's entries with the sum of all. The tensors must be as for `broadcast`."""
+        self._run(lambda gloo: gloo.allreduce([values.view(-1)]))
+
     def _shards[KeyT: (str, int)](
         self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
     ) -> list[tuple[KeyT, TensorPart, list[Region]]]:

@@ -282,7 +282,12 @@ class Group:
         return await self._call(_mean_call(tree, weight, name, bits))
 
     async def sum[TreeT](self, tree: TreeT, *, name: str = "") -> TreeT:
-        """The sum over the members that take part in this step. Integers are exact. See `average`."""
+        """The sum over the members that take part in this step. Integers are exact. See `average`.
+
+        The pytree may be or hold a `Metric` or `MetricCollection` of torchmetrics. The result then has a new one, whose
+        `compute` gives the score on the rows of all members and their ranks. Its states get no curves. Raises
+        InvalidTree for a metric with a state that is not a sum.
+        """
         return await self._call(TreeCall("sum", tree, 1, name))
 
     async def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
@@ -292,6 +297,7 @@ class Group:
         name = checked_name("name", asked.name)
         bits = entry.checked_bits(asked.bits)
         lacks_weight = asked.lacks_weight and entry.needs_weights
+        asked = asked.with_metric_states(entry.rank_count)
         return await entry.call(asked._replace(weight=weight, name=name, bits=bits, lacks_weight=lacks_weight))
 
     # -- what a member knows -----------------------------------------------------------------------------------------

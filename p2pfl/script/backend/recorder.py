@@ -18,6 +18,7 @@ from p2pfl.group.status.counts import member_names
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, MissedMeans, PooledHistory, PooledResult
+from p2pfl.modules.torch_metrics import is_metric_state
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.layout import TreeLayout, values_of
@@ -71,11 +72,13 @@ class NumberNames:
         """The names of a call's single numbers, by their leaves. Ask before the call, since it may fail.
 
         In a tree with larger tensors, the nested numbers belong to a model, as the counters of BatchNorm do.
+        The states of a metric get no curves, since they would pass for its score.
         """
         if not call.is_step:
             return {}
-        single = {at: leaf.name for at, leaf in enumerate(layout.leaves) if math.prod(leaf.shape) == 1}
-        if len(single) < len(layout.leaves):
+        leaves = {at: leaf for at, leaf in enumerate(layout.leaves) if not is_metric_state(leaf.name)}
+        single = {at: leaf.name for at, leaf in leaves.items() if math.prod(leaf.shape) == 1}
+        if len(single) < len(leaves):
             single = {at: key for at, key in single.items() if not _NESTED.search(key)}
         if len(single) > _MOST_NUMBERS:
             self._tell_of_size(call, len(single))

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.group.calls.identity import Operation
+from p2pfl.modules.torch_metrics import is_metric, named_states, with_states
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.counts import MOST_RATIOS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout
 from p2pfl.sums.trees.numbers import widened
 from p2pfl.sums.trees.values import TreeAddend, check_values
+from p2pfl.sums.trees.walk import TreeNode, walk
 from p2pfl.system.offload import offload
 
 __all__ = ["SECOND_CALL", "ReadOnce", "TreeCall", "UnnamedCalls", "copy_tree", "read_at_once"]
@@ -33,6 +37,19 @@ class TreeCall[TreeT](NamedTuple):
     """See `GroupRounds.has_changed_model`. None before the first loop."""
     lacks_weight: bool = False
     """Whether it is a masked mean whose `weight` is only the default."""
+
+    def with_metric_states(self, rank_count: int) -> TreeCall[TreeT]:
+        """The same call, in which each metric of a sum stands for its states. Raises InvalidTree."""
+        if self.operation != "sum" or "torchmetrics" not in sys.modules:
+            return self
+        named, rebuild = walk(self.tree)
+        if not any(is_metric(leaf) for _, leaf in named):
+            return self
+        parts = [
+            TreeNode(named_states(leaf, rank_count), partial(with_states, leaf)) if is_metric(leaf) else leaf
+            for _, leaf in named
+        ]
+        return self._replace(tree=rebuild(parts))
 
     def check_weight(self, layout: TreeLayout) -> None:
         """Raise ConfigError if a mean without a weight is small enough to be one of metrics.

@@ -87,6 +87,11 @@ class GroupStay(Protocol):
     def needs_weights(self) -> bool:
         """Whether small means need `weight=`, as they do under masks; see `TreeCall.check_weight`."""
 
+    @property
+    def rank_count(self) -> int:
+        """The number of processes that make this member's calls together."""
+        return 1
+
     def invitation(self) -> str: ...
 
     def checked_bits(self, bits: int) -> int:

@@ -134,6 +134,10 @@ class RankEntry:
     def needs_weights(self) -> bool:
         return self._entry.needs_weights
 
+    @property
+    def rank_count(self) -> int:
+        return len(self._ranks)
+
     def checked_bits(self, bits: int) -> int:
         return self._entry.checked_bits(bits)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree, UserError
+from p2pfl.modules.torch_metrics import is_metric_state
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.vectors import Vector
@@ -22,7 +23,10 @@ __all__ = ["SplitTree"]
 
 
 class SplitTree:
-    """The speaker's leaves stand for the site, except sharded ones, which are put together in its host memory."""
+    """The speaker's leaves stand for the site, except sharded ones, which are put together in its host memory.
+
+    The states of a metric are added over the ranks, as torchmetrics does.
+    """
 
     def __init__(self, ranks: Ranks, read: Callable[[], Any]) -> None:
         """Copy this rank's share of the tree that `read` gives. If that is invalid, `whole` says so."""
@@ -32,6 +36,7 @@ class SplitTree:
         self._layout: TreeLayout  # of the whole
         self._content: Vector | None = None
         self._shards: dict[int, TensorPart] = {}  # by the numbers of their leaves
+        self._states: dict[int, Any] = {}  # of metrics, likewise
         self._problem = ""
         try:
             self._copy(read())
@@ -44,6 +49,8 @@ class SplitTree:
         for number, leaf in enumerate(leaves):
             if (shard := leaf.shard) is not None:
                 self._shards[number] = shard._replace(part=shard.part.to("cpu", copy=True))
+            elif is_metric_state(leaf.spec.name):
+                self._states[number] = to_torch(leaf.spec, leaf.raw().copy().data)
         if self._ranks.speaks:
             self._content = self._layout.blank()
             for leaf, (_, entries) in zip(leaves, self._layout.views(self._content), strict=True):
@@ -51,11 +58,16 @@ class SplitTree:
                     entries.view(np.uint8)[:] = leaf.raw()
 
     def gather(self, call: str) -> None:
-        """Bring the shards to the speaker. All ranks call it."""
+        """Bring the shards and the states of metrics to the speaker. All ranks call it."""
         self._problem = self._common_problem(call)
         if self._problem:
             return
         views = [] if self._content is None else list(self._layout.views(self._content))
+        for number, state in self._states.items():
+            self._ranks.add_up(state)
+            if self._ranks.speaks:
+                _, entries = views[number]
+                entries.view(np.uint8)[:] = bytes_of(state)
         try:
             for number, whole in self._ranks.gathered(call, self._shards):
                 _, entries = views[number]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree
+from p2pfl.modules.torch_metrics import is_metric
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
@@ -202,6 +203,8 @@ def _leaf(value: Any, name: str) -> TreeLeaf:
         return _numpy_leaf(np.asarray(value), name, lambda array: array[()])
     if isinstance(value, int | float):
         return _numpy_leaf(np.asarray(value), name, lambda array: array.item())
+    if is_metric(value):
+        raise InvalidTree(f"{name} is a metric, whose states must be added; pass it to group.sum")
     raise InvalidTree(f"{name} is a {type(value).__name__}; leave it out, or pass a tensor, an array or a number")
 
 

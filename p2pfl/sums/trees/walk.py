@@ -5,17 +5,26 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from p2pfl.errors import InvalidTree, UserError
 
-__all__ = ["Rebuild", "check_depth", "is_jax_key", "jax_node", "walk"]
+__all__ = ["Rebuild", "TreeNode", "check_depth", "is_jax_key", "jax_node", "walk"]
 
 _ROOT = "the value"  # the name of a tree that is a single leaf
 _DEEPEST = 100  # levels; a walk takes three frames for each, and Python's stack has 1,000
 
 Rebuild = Callable[[Sequence[Any]], Any]
 """Makes a tree, or a part of it, from all leaves. It holds no reference to the first ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class TreeNode:
+    """Stands in a tree for an object that is no container. A rebuilt tree has what `make` gives for the children."""
+
+    children: list[tuple[str, Any]]
+    make: Rebuild
 
 
 def walk(tree: Any) -> tuple[list[tuple[str, Any]], Rebuild]:
@@ -38,6 +47,8 @@ def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool)
     """Append the leaves of a part of a tree. `in_node`: whether it lies within a node of JAX that is no mapping."""
     if part is None or is_jax_key(part):  # a mean of keys makes no sense, so each member keeps its own
         return lambda _: part
+    if isinstance(part, TreeNode):
+        return _walk_node(part.children, part.make, path, leaves, in_node=in_node)
     if (node := jax_node(part)) is not None:
         return _walk_node(*node, path, leaves, in_node=in_node or not isinstance(part, Mapping))
     if isinstance(part, Mapping):

@@ -85,7 +85,7 @@ def _obstacle(metric: Any) -> str:
     if any(is_metric(module) for module in metric.modules() if module is not metric):
         return "it is made of other metrics; pass those, and combine their scores afterwards"
     if not metric.metric_state:
-        return "it has no states; give it its sizes, such as num_classes=, or declare its counts with add_state"
+        return "it has no states; declare its counts with add_state and dist_reduce_fx='sum'"
     adding = sys.modules["torchmetrics.utilities.data"].dim_zero_sum
     for name, start in metric._defaults.items():
         # Any other start than zero would count once for each site.

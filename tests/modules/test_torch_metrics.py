@@ -102,6 +102,13 @@ def test_metrics_that_agree_on_one_sites_rows_keep_their_own_sums(tm):
 
 
 def test_other_metrics_are_refused_before_anything_is_sent(tm):
+    class Undeclared(tm.Metric):
+        def update(self, hits):
+            self.hits = hits
+
+        def compute(self):
+            return self.hits
+
     smoothed = tm.SumMetric()
     smoothed.add_state("prior", torch.tensor(1.0), dist_reduce_fx="sum")
     refused = [
@@ -113,7 +120,7 @@ def test_other_metrics_are_refused_before_anything_is_sent(tm):
         (tm.Precision("binary") + tm.Recall("binary"), "other metrics"),
         (tm.wrappers.Running(tm.SumMetric(), window=2), "other metrics"),
         (tm.ClasswiseWrapper(tm.F1Score("multiclass", num_classes=3, average=None)), "other metrics"),
-        (pytest.importorskip("torchmetrics.segmentation").MeanIoU(), "num_classes="),
+        (Undeclared(), "add_state"),
     ]
     assert all(is_metric(metric) and not has_summed_states(metric) for metric, _ in refused)
     assert has_summed_states(tm.F1Score("binary")) and not is_metric(torch.nn.Linear(1, 1))

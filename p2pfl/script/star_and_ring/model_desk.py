@@ -165,7 +165,11 @@ async def final_model_in(home: RunHome) -> ModelGiven:
 
 
 def _own_last_model(stored: StoredRun | None, code: OwnCode) -> Floats:
-    """The first weights stand in if the site has made no round, since an error would keep it from all later runs."""
+    """The first weights stand in if the site has made no round, since an error would keep it from all later runs.
+
+    They pass for no result: `FinalWeights` raises RoundsAbandoned in each start, and `stored_model` refuses them. Nor
+    do they leave: a site of gossip hands out only an agreed model, and a later run compares them as any first weights.
+    """
     last = None if stored is None else stored.journal.last()
     if last is not None and "params" in last.state:
         return np.asarray(last.state["params"], np.float32)

@@ -256,6 +256,7 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
         round = _chosen_round(folder.parent, round, sorted(stored), needs_mean=shape.is_endless)
         params = last.params if round == last.rounds else None
     if params is None:
+        _refuse_untrained(folder, journal)
         arrays = _final_arrays(folder)
         description, doubts = _described_end(shape, folder)
         warnings += doubts
@@ -295,6 +296,14 @@ def _final_rounds(folder: Path, last: LastModel) -> int:
     facts = object_of(folder.parent / "script.json")
     rounds: int = (facts.get("rounds") or 0) * last.trainings
     return min(rounds, facts.get("end") or rounds)
+
+
+def _refuse_untrained(folder: Path, journal: Journal) -> None:
+    """A site of gossip that has missed all rounds, and has got no final model, has ended with its first weights."""
+    if object_of(folder.parent / "script.json").get("lacks_final_model"):
+        commit = journal.last()
+        has_trained = commit is not None and commit.rounds > 0
+        require(has_trained, f"{folder} has no trained model, since its run has finished without it; {_OTHER_HOST}")
 
 
 def _final_arrays(folder: Path) -> dict[str, Vector]:

@@ -194,11 +194,41 @@ def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):
 def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_raises(more, tmp_path):
     folds = Folds()
     folds.may_lack_model = True
-    folds.run(STAR | {"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
+    settings = STAR | {"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1")
+    folds.run(settings, folder=tmp_path / "run")
     model, count, _ = folds.ends[0][LATE]
+    [stored] = p2pfl.load_run(tmp_path / "run" / f"site-{LATE}" / "state" / "courses" / "fold-0").values()
+    assert np.array_equal(stored, model)
     assert count == SITES - 1 and model[0].any() and not model[1].any()
     assert [*folds.errors] == [(0, LATE)] and "lacks a final model" in folds.errors[0, LATE]
     assert folds.ends[1][LATE][1] == SITES
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("leaves_by_break", [False, True])
+def test_the_first_weights_of_a_site_without_a_round_pass_for_no_result(leaves_by_break, tmp_path):
+    async def site():
+        try:
+            async with p2pfl.Group() as group:
+                async for round in group.rounds(np.ones(2, np.float32), 1):
+                    await asyncio.sleep(ROUND_SECONDS)
+                    round.state += 1
+                    await round.average()
+                    if leaves_by_break:
+                        break
+        except p2pfl.RoundsAbandoned:
+            return "abandoned"
+        await asyncio.sleep(400 - now())
+        async with p2pfl.Group(accept="changed_run") as group:  # This start tells the late site of the end.
+            async for round in group.rounds(np.ones(2, np.float32), 1):
+                await round.average()
+        return "finished"
+
+    settings = {"nodes": SITES, **STAR, "topology.family": "full"} | outage(tmp_path, f"{LATE},5,0", f"{LATE},300,1")
+    results = p2pfl.simulate(site, settings=settings, folder=tmp_path / "run").results
+    assert results == ["abandoned" if index == LATE else "finished" for index in range(SITES)]
+    with pytest.raises(ConfigError, match="no trained model"):
+        p2pfl.load_run(tmp_path / "run" / f"site-{LATE}" / "state")
 
 
 def test_a_site_of_gossip_takes_no_end_from_a_node_that_the_run_did_not_have(tmp_path, monkeypatch, caplog):

@@ -319,9 +319,12 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
                     self._starts.leave(is_finished=self._is_run_finished)
 
     async def _settle_stop(self, stop: RunStop, error: type[BaseException] | None) -> None:
-        """Raises PolicyError, since a script that has left its loop by `break` has not asked about its last mean."""
+        """Raises PolicyError, since a script that has left its loop by `break` has not asked about its last mean.
+
+        Neither has it seen a stop that has arrived after its last call.
+        """
         try:
-            if error is None and not stop.is_stopped:
+            if error is None:
                 await stop.confirm()
         except PolicyError:
             self._outcome = "failed"

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import p2pfl
+from p2pfl.cli.main import main
 from p2pfl.errors import ImpossibleValue, PolicyError
 from p2pfl.script.backend.run_stop import TellStop
 from p2pfl.script.backend.stop_record import MeanStop, StopRecord
@@ -18,12 +20,12 @@ pytestmark = pytest.mark.slow
 CULPRIT = 2
 
 
-def script(word, wrong_round, count, *, leaves_by_break=False):
+def script(word, wrong_round, count, *, leaves_by_break=False, **options):
     """Each site adds 1 in each round. Only the culprit can tell that it has spoilt the mean."""
 
     async def program(group, _=None):
         model = {"w": np.ones(100, np.float32), "mask": np.ones(8, np.float32)}
-        async for round in group.rounds(model, count):
+        async for round in group.rounds(model, count, **options):
             await asyncio.sleep(10)
             model["w"] += 1
             if (group.index, round.number) == (CULPRIT, wrong_round):
@@ -62,6 +64,14 @@ def stored_values(folder):
     return [p2pfl.load_run(each)["w"][0].item() for each in sorted(folder.iterdir())]
 
 
+def exported(member, to):
+    """The model that `p2pfl export` writes, which must be that of `load_run`."""
+    assert main(["export", str(member), "--to", str(to)]) == 0
+    model = load_file(to / "model.safetensors")
+    np.testing.assert_equal(model, {name: each.numpy() for name, each in p2pfl.load_run(member).items()})
+    return model
+
+
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize(
     ("word", "wrong_round", "count"),
@@ -92,6 +102,101 @@ async def test_all_sites_stop_and_keep_the_model_before_until_they_accept(
         assert last["w"][1] > 1000 or 0 < last["mask"][0] < 1, "the run has gone on from that mean"
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("count", [2, 4])
+async def test_an_export_has_the_model_before_and_says_why(topology, count, tmp_path, capsys):
+    async with places("memory") as where:
+        await ends_of(where, topology, script("mixed_masks", 1, count), tmp_path / "run")
+    for member in (tmp_path / "run").iterdir():
+        model = exported(member, tmp_path / member.name)
+        assert model["w"] == pytest.approx(2, abs=0.01) and model["mask"] == pytest.approx(1)
+        assert "stopped with mixed_masks" in capsys.readouterr().err
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("word", "wrong_round", "count"),
+    [
+        ("large_update", 0, 2),
+        ("large_update", 0, 6),
+        ("mixed_masks", 4, 5),
+        ("mixed_masks", 4, 6),
+        ("mixed_masks", 4, 9),
+    ],
+)
+async def test_a_loop_with_overlap_stops_too(word, wrong_round, count, tmp_path, caplog):
+    """The mask is in the first of four fragments, which round 4 sends."""
+    program = script(word, wrong_round, count, overlap=True)
+    async with places("memory") as where:
+        for _ in range(2):
+            ends = await ends_of(where, "peers", program, tmp_path)
+            assert [getattr(each, "rules", each) for each in ends] == [(word,)] * SITES
+            for member in tmp_path.iterdir():
+                caplog.clear()
+                model = p2pfl.load_run(member)
+                assert model["w"].max() < 10 and model["mask"].numpy() == pytest.approx(1)
+                assert f"so this is the model after round {wrong_round}" in caplog.text
+        ends = await ends_of(where, "peers", program, tmp_path, accept=word)
+    assert ends == [stored_values(tmp_path)[0]] * SITES
+
+
+def simulated_stops(program, settings, folder):
+    """Returns the words with which each site stops. An error that left a script would end the simulation."""
+
+    async def site():
+        try:
+            async with p2pfl.Group() as group:
+                return await program(group)
+        except PolicyError as error:
+            return error.rules
+
+    return p2pfl.simulate(site, settings={"nodes": SITES, **settings}, folder=folder).results
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("word", "wrong_round", "count", "edge_rounds"),
+    [
+        ("large_update", 0, 1, 1),
+        ("large_update", 0, 4, 2),
+        ("mixed_masks", 7, 8, 1),
+        ("mixed_masks", 6, 10, 2),
+        ("mixed_masks", 7, 8, 2),
+    ],
+)
+def test_a_hierarchy_stops_below_all_edges_and_keeps_the_roots_last_model(
+    word, wrong_round, count, edge_rounds, tmp_path
+):
+    settings = {"topology.family": "hierarchy", "course.edge_rounds": edge_rounds, "unmasked": True}
+    assert simulated_stops(script(word, wrong_round, count), settings, tmp_path) == [(word,)] * SITES
+    for node in "server", *(f"site-{index}" for index in range(SITES)):
+        model = exported(tmp_path / node / "state", tmp_path / "export" / node)
+        assert model["w"] == pytest.approx(1 + wrong_round - wrong_round % edge_rounds)
+        assert model["mask"] == pytest.approx(1)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("count", [2, 4])
+@pytest.mark.parametrize(("topology", "algorithm"), [("star", "diloco"), ("ring", "gossip-diloco")])
+def test_a_negative_variance_stops_a_course(topology, algorithm, count, tmp_path):
+    async def program(group):
+        model = {"w": np.ones(2, np.float32), "obs_var": np.ones(4, np.float32)}
+        async for round in group.rounds(model, count):
+            model["w"] += 1
+            if round.number:
+                model["obs_var"] *= 1e-3
+            await round.average()
+
+    settings = {"topology.family": topology, "course.name": algorithm, "unmasked": topology == "ring"}
+    assert simulated_stops(program, settings, tmp_path) == [("negative_variance",)] * SITES
+    members = list(tmp_path.glob("*/state"))
+    assert len(members) == SITES + (topology == "star")
+    for member in members:
+        model = p2pfl.load_run(member)
+        assert model["obs_var"].min() == pytest.approx(1) and model["w"].min() > 1
+
+
 @pytest.mark.parametrize("topology", ["star", "ring"])
 @pytest.mark.parametrize("leaves_by_break", [False, pytest.param(True, marks=pytest.mark.costly)])
 async def test_no_site_ends_before_a_slow_one_has_checked_the_last_mean(
@@ -105,6 +210,19 @@ async def test_no_site_ends_before_a_slow_one_has_checked_the_last_mean(
 
     monkeypatch.setattr(CourseLoop, "_check_share", slowly)
     program = script("large_update", 0, 3 if leaves_by_break else 1, leaves_by_break=leaves_by_break)
+    async with places("memory") as where:
+        ends = await ends_of(where, topology, program, tmp_path)
+    assert [getattr(each, "rules", each) for each in ends] == [("large_update",)] * SITES
+
+
+@pytest.mark.parametrize(
+    "topology", ["peers", *(pytest.param(each, marks=pytest.mark.costly) for each in ("star", "ring"))]
+)
+async def test_a_site_that_hears_of_the_stop_after_its_last_call_stops_too(topology, tmp_path):
+    async def program(group):
+        await script("large_update", 0, 3, leaves_by_break=True)(group)
+        await asyncio.sleep(1)
+
     async with places("memory") as where:
         ends = await ends_of(where, topology, program, tmp_path)
     assert [getattr(each, "rules", each) for each in ends] == [("large_update",)] * SITES

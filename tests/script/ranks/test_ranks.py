@@ -94,6 +94,45 @@ def test_all_ranks_have_the_same_history_also_after_a_restart(tmp_path):
     assert codes == [0, 0], "\n".join(outputs)
 
 
+STOPPED = """
+import sys
+import torch
+import torch.distributed as dist
+import p2pfl
+
+dist.init_process_group("gloo")
+site = dist.get_rank() // 2
+for culprit, count, leaves_by_break in ((0, 3, False), (1, 2, False), (1, 3, True)):
+    folder = f"state-{culprit}-{count}-{site}"
+    model = {"w": torch.ones(2), "mask": torch.ones(8)}
+    try:
+        with p2pfl.Group(peers=sys.argv[1:], listen=sys.argv[1 + site], folder=folder, masked=False) as group:
+            for round in group.rounds(model, count):
+                model["w"] += 1
+                if (site, round.number) == (culprit, 1):
+                    model["mask"][0] = 0
+                round.average()
+                if leaves_by_break and round.number == 1:
+                    break
+        sys.exit(f"{folder} has not stopped")
+    except p2pfl.PolicyError as error:
+        assert error.rules == ("mixed_masks",) and ("another site" in str(error)) == (site != culprit), error
+    dist.barrier()
+    stored = p2pfl.load_run(folder)
+    assert stored["w"].tolist() == [2, 2] and stored["mask"].tolist() == [1] * 8, (folder, stored)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.preloaded("torch.distributed")
+def test_a_stop_that_follows_a_mean_reaches_all_ranks_whichever_site_finds_it(tmp_path):
+    (tmp_path / "stopped.py").write_text(STOPPED)
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    codes, outputs = run_job("stopped", 3, tmp_path, *hosts, seconds=100)
+    assert codes == [0] * 3, "\n".join(outputs)
+
+
 def test_a_rank_that_cannot_find_the_first_one_is_told_how(tmp_path, monkeypatch):
     address = f"127.0.0.1:{free_port()}"
     options = {"peers": address, "listen": address, "folder": tmp_path, "masked": False}

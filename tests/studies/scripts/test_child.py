@@ -8,6 +8,7 @@ import sys
 import numpy as np
 import pytest
 
+from p2pfl import load_run
 from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import RoundsAbandoned
 from p2pfl.script.stored.group_model import stored_model
@@ -17,6 +18,7 @@ from p2pfl.studies.scripts.published_runs import publish_runs
 from p2pfl.studies.trainings.plan import CHILD, FINISHED, PLAN, PUBLISHED, ScriptPlan
 from p2pfl.studies.trainings.script_project import ScriptProject, digest_of_file
 from tests.group.members import Hosts, until
+from tests.script.backend.test_run_stop import script as spoiling
 from tests.studies.kit import SITES, signer_of
 
 pytestmark = pytest.mark.slow
@@ -108,3 +110,19 @@ async def test_a_warning_with_a_path_stays_at_its_site(tmp_path):
     assert fetched_script(tmp_path / PUBLISHED).model
     for file in outcome.files:
         assert b"oncology" not in (tmp_path / PUBLISHED / file).read_bytes(), file
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("word", "wrong_round", "count"), [("large_update", 0, 1), ("large_update", 0, 3), ("mixed_masks", 1, 3)]
+)
+async def test_a_job_that_stops_after_a_mean_publishes_the_mean_before_or_no_model(word, wrong_round, count, tmp_path):
+    errors = await Hosts(4, tmp_path / "sites").run(spoiling(word, wrong_round, count))
+    assert [each.rules for each in errors] == [(word,)] * 4
+    for member in (tmp_path / "sites").iterdir():
+        published = tmp_path / member.name
+        outcome = publish_runs(member, published, planned(tmp_path), is_stopped=True)
+        assert ("model.safetensors" in outcome.files) == bool(fetched_script(published).model) == bool(wrong_round)
+        if wrong_round:
+            model = load_run(published)
+            assert model["w"].numpy() == pytest.approx(2, abs=0.01) and model["mask"].numpy() == pytest.approx(1)

@@ -42,6 +42,24 @@ async def test_a_member_gets_few_guesses_and_a_stranger_none():
     assert [await answers(comparison, [0]) for _ in range(50)] == [1] * 48 + [0] * 2
 
 
+def relay_to(guesses):
+    """Stands in for a hub that answers for sites with these names and counts."""
+
+    async def guessing(peers, request, seconds):
+        question = msgspec.json.decode(request.question, type=FirstQuestion)
+        sites = [site(*each) for each in guesses]
+        return [await each._own_answer(each.own, question, request.asker) for each in sites]
+
+    return guessing
+
+
+async def test_a_sites_own_answer_counts_as_none():
+    asker = site("north", 7)
+    asker._ask = relay_to([("north", 7)])
+    found = await asker.compare([0], ViaHub(MEMBER, 2))
+    assert found.unequal == {0} and not found.is_answered
+
+
 @pytest.mark.parametrize(
     ("guesses", "is_proven"),
     [
@@ -51,13 +69,8 @@ async def test_a_member_gets_few_guesses_and_a_stranger_none():
     ],
 )
 async def test_a_hub_gets_one_guess_for_each_site(guesses, is_proven):
-    async def guessing(peers, request, seconds):
-        question = msgspec.json.decode(request.question, type=FirstQuestion)
-        sites = [site(*each) for each in guesses]
-        return [await each._own_answer(each.own, question, request.asker) for each in sites]
-
     asker = site("north", 7)
-    asker._ask = guessing
+    asker._ask = relay_to(guesses)
     assert (await asker.compare([0], ViaHub(MEMBER, 2))).unequal == (set() if is_proven else {0})
 
 

@@ -351,7 +351,7 @@ class GroupRounds[ModelT]:
         call = replace(due.call, id=replace(due.call.id, position=position))
         self._enter(RoundAveraging(due.number))
         if self._calls.is_followed(due.number):
-            return RoundTraining(due.number + 1, TravellingMean(self._calls, call))
+            return RoundTraining(due.number + 1, TravellingMean(self._calls, call, self._check_model))
         # The loop is about to end, or the group has gone on. There is no training to overlap, so the script waits.
         with program.turn(), self._backend.stop.awaiting(self._backend.stage, due.number + 1, has_update=True):
             common = await self._calls.mean(call)
@@ -487,7 +487,6 @@ class GroupRounds[ModelT]:
         """Load the fragment that has arrived, and keep the training of the others. Returns a copy of the model."""
         travelling.check_rest(self._taken, common)
         self._taken = common
-        self._check_model(common)
         own = self._flat()
         if own.layout.digest == self._backend.form.layout.digest:  # otherwise the next mean names the difference
             own.content[travelling.places] = common.content[travelling.places]

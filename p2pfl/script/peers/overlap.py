@@ -6,6 +6,8 @@ calls of that round wait for it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from p2pfl.group.calls.call import GroupCall
@@ -20,12 +22,14 @@ __all__ = ["TravellingMean"]
 class TravellingMean:
     """Begins at once, as the program's background."""
 
-    def __init__(self, calls: LoopCalls, call: GroupCall) -> None:
+    def __init__(self, calls: LoopCalls, call: GroupCall, check: Callable[[StepResult], None]) -> None:
+        """`check` judges the mean as soon as it is there, since the script may leave its loop without loading it."""
         self.places = TreeFragment(call.layout, call.id.position.round % FRAGMENTS).places
         """The bytes of the flat model that the member loads: this fragment, or all if it sits out as an outlier."""
         self.is_counted = False
         """Whether this member's change is in it."""
         self._calls = calls
+        self._check = check
         self._task = calls.program.in_background(self._travel(calls, call))
 
     def result(self) -> StepResult | None:
@@ -62,4 +66,5 @@ class TravellingMean:
         self.is_counted = call.is_in(common, program.member.node.seat)
         program.history.note_model(position.round + 1)
         program.move_to(position.stage, position.round + 1)
+        self._check(common)
         return common

@@ -141,6 +141,24 @@ async def test_a_loop_with_overlap_stops_too(word, wrong_round, count, tmp_path,
     assert ends == [stored_values(tmp_path)[0]] * SITES
 
 
+@pytest.mark.costly
+async def test_a_mean_that_has_arrived_beside_a_training_is_checked_before_a_break(tmp_path):
+    async def program(group):
+        model = {"w": np.ones(100, np.float32), "mask": np.ones(8, np.float32)}
+        async for round in group.rounds(model, 3, overlap=True):
+            await asyncio.sleep(10)
+            if round.number:
+                break
+            model["w"] += 1
+            model["mask"][0] = group.index != CULPRIT
+            await round.average()
+
+    async with places("memory") as where:
+        ends = await ends_of(where, "peers", program, tmp_path)
+    assert [getattr(each, "rules", each) for each in ends] == [("mixed_masks",)] * SITES
+    assert all(p2pfl.load_run(member)["mask"][0] == 1 for member in tmp_path.iterdir())
+
+
 def simulated_stops(program, settings, folder):
     """Returns the words with which each site stops. An error that left a script would end the simulation."""
 

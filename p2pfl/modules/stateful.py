@@ -21,6 +21,7 @@ __all__ = [
     "is_nnx",
     "is_scheduler",
     "keras_seeds",
+    "non_statistics",
     "unseen_library",
 ]
 
@@ -96,6 +97,17 @@ def is_nnx(value: object) -> bool:
     nnx = sys.modules.get("flax.nnx")
     kind: Any = getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())  # the latter in older versions
     return isinstance(value, kind)
+
+
+def non_statistics(tree: object) -> set[int]:
+    """The ids of the arrays in NNX's variables other than `BatchStat`. A parameter may be called `mean` too."""
+    nnx = sys.modules.get("flax.nnx")
+    if nnx is None:
+        return set()
+    leaves = sys.modules["jax"].tree.leaves
+    parts = leaves(tree, is_leaf=lambda part: isinstance(part, nnx.Variable))
+    others = [part for part in parts if isinstance(part, nnx.Variable) and not isinstance(part, nnx.BatchStat)]
+    return set(map(id, leaves(others)))
 
 
 def has_field(value: object, name: str) -> bool:

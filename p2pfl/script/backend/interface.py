@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from p2pfl.errors import InvalidTree
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.node import Node
@@ -86,7 +87,9 @@ class LoopBackend(Protocol):
     def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
         """The block in which the loop first reads its model, and calls `open`."""
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+    async def open(
+        self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes, checks: TrainingChecks
+    ) -> None:
         """Offer this site's first weights. From now on, show each update and each mean to `checks`."""
 
     async def round_after(self, last: int | None) -> int | None:

@@ -1,4 +1,4 @@
-"""Stops a site that makes a change which no mean will get: after a mean, or of a frozen parameter."""
+"""Stops a site that makes a change which no mean will get: after a mean, of a frozen parameter or of an adapter."""
 
 from __future__ import annotations
 
@@ -18,6 +18,11 @@ __all__ = ["WHOLE_MODEL", "FrozenCheck", "ModelEdit", "edit_among"]
 
 WHOLE_MODEL = "the model"  # stands for the name of a tensor, if the tensors themselves are others
 _BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
+_FOR_TRAINED = "in a new run, freeze it only within the loop, or name its layer in local"
+_FOR_MERGED = (  # PEFT keeps a layer's own weights in `base_layer`
+    "merging an adapter does that, and unmerging leaves rounding errors, so within the loop score the model unmerged, "
+    "or merge a copy.deepcopy of it"
+)
 
 
 class ModelEdit(NamedTuple):
@@ -60,13 +65,21 @@ def _weights_among(names: list[str], module: Any, shared: Mapping[str, Any]) -> 
 
 
 class FrozenCheck:
-    """Watches the frozen parameters of one loop."""
+    """Watches the frozen parameters of one loop, and the settings of its adapters."""
 
-    def __init__(self, stops: Stops, frozen: Callable[[], dict[str, Any]], followers: Collection[str]) -> None:
-        """`frozen` and `followers`: see `SharedModel`. It blocks."""
+    def __init__(
+        self,
+        stops: Stops,
+        frozen: Callable[[], dict[str, Any]],
+        followers: Collection[str],
+        adapter_settings: Callable[[], dict[str, str]],
+    ) -> None:
+        """See `SharedModel` for the last three. It blocks."""
         self._stops = stops
         self._frozen = frozen
         self._followers = followers
+        self._adapter_settings = adapter_settings
+        self._first_settings = adapter_settings()
         self._checksums: FrozenChecksums | None = None
         first = frozen()
         self._numel = sum(tensor.numel() for tensor in first.values())
@@ -77,6 +90,7 @@ class FrozenCheck:
 
     async def check(self) -> None:
         """Call it before an update leaves. Raises PolicyError."""
+        self._check_settings()
         if self._checksums is None:
             return
         frozen = self._frozen()
@@ -84,9 +98,22 @@ class FrozenCheck:
         # The mean raises for one that was unfrozen. A run that has begun without a follower must still resume.
         names = [name for name in changed if not (frozen[name].requires_grad or name in self._followers)]
         if names:
+            cure = _FOR_MERGED if all(".base_layer." in name for name in names) else _FOR_TRAINED
             self._stops.stop(
                 "dropped_change",
                 f"the training has changed {joined(names, most=3)}, which was frozen when the loop began, and is not "
                 "shared",
-                "in a new run, freeze it only within the loop, or name its layer in local",
+                cure,
+            )
+
+    def _check_settings(self) -> None:
+        """The sites compare them only at the start. AdaLoRA later chooses its ranks by each site's own gradients."""
+        if not self._first_settings:
+            return
+        settings = self._adapter_settings()
+        if changed := [key for key, digest in self._first_settings.items() if settings.get(key) != digest]:
+            self._stops.stop(
+                "dropped_change",
+                f"the training has changed {changed[0]}, which is not shared, so each site could save another model",
+                "keep the adapter's configuration as it is; with AdaLoRA, do not call update_and_allocate, or use LoRA",
             )

@@ -23,6 +23,8 @@ def check_shared(stops: Stops, names: str, *, is_answered: bool) -> None:
         return
     cause = f"the sites begin with different values of {names}, and this site's would leave without a mask"
     cure = "set one seed at all sites before you build the model, and put none of your data into it"
+    if "trainable_tokens" in names:  # PEFT copies them from the embeddings; its settings are compared only later
+        cure = f"give PEFT the same token indices in the same order, {cure}"
     if not is_answered:
         cause = f"no other site has confirmed this site's values of {names}, which would leave without a mask"
         cure = "start the other sites with the same model and one seed, and this one again"

@@ -19,12 +19,12 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.errors import UserError
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.results import LoopTerms, StepResult
 from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Event, Note
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
-from p2pfl.script.backend.models import frozen_digest
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
 from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree
@@ -287,12 +287,13 @@ class GroupRounds[ModelT]:
             await self._noise.adopt(self._settings.noise)
             await self._noise.before_loop(self._model, self._settings.local)
             # Frozen parameters can be far larger than the shared ones, and reading them would block the event loop.
-            frozen = await asyncio.to_thread(self._frozen_digest)
+            frozen = await asyncio.to_thread(self._frozen_hashes)
             await asyncio.to_thread(self._watch_unshared)
             statistics = self._model.statistics(form.layout)
-            terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
+            meanings = self._model.meanings() | frozen.meanings
+            terms = LoopTerms(self._settings.momentum, statistics, frozen.digest, meanings)
             self._checks = TrainingChecks(backend.node, backend.gate, form.layout, is_endless=self._settings.is_endless)
-            await backend.open(form, addend, terms, self._checks)
+            await backend.open(form, addend, terms, frozen, self._checks)
         self._skips = RoundSkips(backend, self._checks, self._settings)
         self._taken = backend.common
         self._enter(LoopEntered())
@@ -302,7 +303,7 @@ class GroupRounds[ModelT]:
         model = self._model
         gate = self._backend.gate
         copies = [] if model.module is None else LocalObjects(self._settings.local).possible_averages()
-        self._frozen = FrozenCheck(gate, model.frozen, model.followers)
+        self._frozen = FrozenCheck(gate, model.frozen, model.followers, model.adapter_settings)
         self._averages = LocalAverageCheck(gate, copies, model.shared)
 
     async def _from_global_model(self, last: int | None) -> RoundTraining | None:
@@ -594,8 +595,8 @@ class GroupRounds[ModelT]:
         """The model's own memory in place of a copy, for a call during which the program does not train."""
         return FlatTree.borrowed(self._model.tree())
 
-    def _frozen_digest(self) -> str:
-        return frozen_digest(self._model.frozen().items())
+    def _frozen_hashes(self) -> FrozenHashes:
+        return FrozenHashes(self._model.frozen().items(), self._model.unused())
 
     def _put(self, content: TreeBytes) -> None:
         self._script.load(self._backend.form, content)

@@ -25,6 +25,7 @@ import msgspec
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall, OutlierTest
 from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.history import CallSkipped, MeanPassed, abandoned
 from p2pfl.group.calls.identity import SKIP, CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
@@ -164,7 +165,9 @@ class LoopCalls:
             yield
             self._tell_what_is_shared(len(model.frozen()))
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+    async def open(
+        self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes, checks: TrainingChecks
+    ) -> None:
         """Get the global model, which a new loop takes from the lowest seat."""
         # With the terms in its name, only members with the same terms make the same call.
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
@@ -180,7 +183,7 @@ class LoopCalls:
             # If the loop has begun, the call holds no value, and so no leader can get this member's weights.
             has_begun = self._member.state.common(self.stage) is not None
             offered = None if has_begun else TreeAddend(first.content, 1.0)
-            call = GroupCall(identity, form.layout, offered, terms=terms)
+            call = GroupCall(identity, form.layout, offered, terms=terms, frozen=frozen)
             start.guard(call, first.unmixed, first.means)
             common = await self.program.ask(call, form)
         note = await offload(form.layout.numel, own.check_replaced, common.content, common.rounds)

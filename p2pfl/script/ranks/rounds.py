@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from p2pfl.errors import UserError
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.node.events import Event
 from p2pfl.script.backend.interface import LoopBackend
-from p2pfl.script.backend.models import frozen_digest
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.state import LoopPlace
@@ -42,7 +42,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         self._loops = loops
         self._speaker: ProcessEntry[Any]
         self._tree: SplitTree  # the model as it was read last
-        self._gathered_digest = ""
+        self._gathered_hashes = FrozenHashes()
         self._wanted: TreeBytes | None = None  # the speaker's loop has put it into the model, during the present call
         self._given_out: TreeBytes | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
@@ -70,7 +70,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
             await self._compare(self._copies.refuse_plain_shards, call)
             await self._compare(self._copies.check_start, call)
             frozen = self._voice.ranks.gathered(call, self._model.frozen())
-            self._gathered_digest = await asyncio.to_thread(frozen_digest, frozen)
+            self._gathered_hashes = await asyncio.to_thread(FrozenHashes, frozen, self._model.unused())
         number = await self._spoken(call, self._speak_number)
         if number is None:
             self.close()
@@ -197,8 +197,8 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
     def _borrowed(self) -> FlatTree[Any]:
         return self._flat()
 
-    def _frozen_digest(self) -> str:
-        return self._gathered_digest
+    def _frozen_hashes(self) -> FrozenHashes:
+        return self._gathered_hashes
 
     def _put(self, content: TreeBytes) -> None:
         self._wanted = content

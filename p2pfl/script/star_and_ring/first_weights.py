@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Collection
+from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.course.hosting.joining.first_model import stored_layout
+from p2pfl.course.hosting.joining.first_model import ModelLayout, stored_layout
 from p2pfl.course.runs.run_folder import read_mark
 from p2pfl.course.runs.script_folders import COURSE_RUN
 from p2pfl.errors import ConfigError
+from p2pfl.formats.loop_terms import statistics_as_begun
+from p2pfl.group.calls.results import LoopTerms
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.first_model import FirstModel
@@ -22,20 +25,35 @@ from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.star_and_ring.seat import ScriptSeat
 from p2pfl.script.star_and_ring.trainings import SiteModel
 from p2pfl.script.star_and_ring.vector import CourseVector
+from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.system.offload import offload
 
-__all__ = ["OwnFirstWeights", "begun_names"]
+__all__ = ["OwnFirstWeights", "begun_names", "begun_terms"]
 
 _POLLS = 30  # of a second each, after which any one other site will do for a comparison
 
 
 def begun_names(seat: ScriptSeat) -> list[str] | None:
     """The names of the tensors in the course's model, if this site has stored that."""
+    stored = _stored(seat)
+    return None if stored is None else [name for name, _, _ in stored.layout]
+
+
+def begun_terms(seat: ScriptSeat, layout: TreeLayout, terms: LoopTerms) -> LoopTerms:
+    """A script's terms, with the running statistics of the course's model if this site has stored that."""
+    stored = _stored(seat)
+    if stored is None:
+        return terms
+    names = [leaf.name for leaf in layout.leaves]
+    begun = {name for name, _, _ in stored.layout[stored.trainable :]}
+    return replace(terms, statistics=statistics_as_begun(terms.statistics, names, begun))
+
+
+def _stored(seat: ScriptSeat) -> ModelLayout | None:
     folder = seat.home.path / COURSE_RUN
     mark = read_mark(folder)
-    stored = None if mark is None else stored_layout(Journal(Folder(folder), mark.run))
-    return None if stored is None else [name for name, _, _ in stored.layout]
+    return None if mark is None else stored_layout(Journal(Folder(folder), mark.run))
 
 
 class OwnFirstWeights:
@@ -123,7 +141,7 @@ class OwnFirstWeights:
         first = self._vector.first(own.with_leaves(self._fresh), normalising)
         arrays = self._vector.layout.views(first.params)
         for name in arrays.keys() & {own.layout.leaves[number].name for number in self._withheld}:
-            np.copyto(arrays[name], "var" in name.rpartition(".")[2])
+            np.copyto(arrays[name], "var" in name.removesuffix(".value").rpartition(".")[2])
         return first
 
     async def replace_by(self, received: SiteModel) -> None:

@@ -24,6 +24,7 @@ from p2pfl.bounds import ENDLESS
 from p2pfl.course.hosting.joining.driver import OwnCode
 from p2pfl.course.own_code import refuse_own_code
 from p2pfl.errors import TooFewMembers, require
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned, abandoned_as_quiet
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
@@ -44,7 +45,7 @@ from p2pfl.script.local.state import LoopPlace
 from p2pfl.script.star_and_ring.deferrals import OwnDeferral
 from p2pfl.script.star_and_ring.exits import company_of_exit
 from p2pfl.script.star_and_ring.final_weights import FinalWeights
-from p2pfl.script.star_and_ring.first_weights import OwnFirstWeights, begun_names
+from p2pfl.script.star_and_ring.first_weights import OwnFirstWeights, begun_names, begun_terms
 from p2pfl.script.star_and_ring.means import MeanRecord
 from p2pfl.script.star_and_ring.messages import LastingAbsence, LoopExit, ScriptPlace, ScriptStage
 from p2pfl.script.star_and_ring.optimizer_hooks import OptimizerHooks
@@ -160,16 +161,19 @@ class CourseLoop:
         with self._program.turn():
             yield
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+    async def open(
+        self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes, checks: TrainingChecks
+    ) -> None:
         own_rounds = self._course.rounds_for(self._settings.count)
         self.form = form
         self.common = SiteModel(form.layout.joined(addend.content), 0)
+        terms = begun_terms(self._seat, form.layout, terms)
         self._vector = await offload(form.layout.numel, CourseVector, form.layout, self.common.content, terms)
         await self._begin_checks(checks, terms.statistics)
         self._make_parts()
         await self._agree_on_rounds(own_rounds)
         await self._first.compare()
-        self._start_course()
+        self._start_course(frozen)
         if self._course.ignores_weights and not self._course.scales_changes:
             self._program.note("this course ignores the weight in round.average, as with course.weights = 'equal'")
 
@@ -206,13 +210,13 @@ class CourseLoop:
             "name in run=, and load this run's model with p2pfl.load_run before the loop",
         )
 
-    def _start_course(self) -> None:
+    def _start_course(self, frozen: FrozenHashes) -> None:
         # The node accepts a large message only if it knows the shape of its tensors.
         self.node.agree((TensorSpec(MODEL, "f32", (self._vector.layout.numel,)),))
         code = OwnCode(
             fit=self._trainings.fit,
             score=None,
-            check=self._vector.check,
+            check=partial(self._vector.check, frozen=frozen),
             entered=lambda *_: None,
             first=self._first.offer,
             concluded=self._final.note_concluded,

@@ -8,11 +8,12 @@ import numpy as np
 
 from p2pfl.course.hosting.joining.offers import CourseText
 from p2pfl.errors import InvalidTree, require
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.own_weights import add_change, check_shapes
-from p2pfl.modules.meanings import meanings_difference
+from p2pfl.modules.meanings import adapter_difference, meanings_difference
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import allocate
@@ -53,14 +54,14 @@ class CourseVector:
         trained = len(self._trained)
         return FirstModel(self.layout.entries, trained, self._terms.frozen, params, (), meanings, normalising)
 
-    def check(self, course: CourseText) -> None:
+    def check(self, course: CourseText, frozen: FrozenHashes) -> None:
         """Raise ConfigError if a course has another model."""
         check_shapes(ArrayLayout(course.layout).shapes, self.layout.shapes)
         require(course.layout == self.layout.entries, "the course's model has other buffers; build both the same way")
-        frozen = "the model has other frozen parameters than the first site's; load the same ones everywhere"
-        require(course.frozen == self._terms.frozen, frozen)
-        difference = meanings_difference(self._terms.meanings, course.meanings)
-        require(not difference or course.terms.has_local_layers, difference)
+        # A head or embeddings that stay at the site may have their own meaning, but an adapter has one configuration.
+        compare = adapter_difference if course.terms.has_local_layers else meanings_difference
+        difference = compare(self._terms.meanings, course.meanings) or frozen.difference(course.frozen, course.meanings)
+        require(not difference, difference)
 
     def content(self, weights: Mapping[str, Floats]) -> TreeBytes:
         """The leaves with these weights. They share their memory, so nobody may write to either."""

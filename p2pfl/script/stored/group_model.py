@@ -20,6 +20,7 @@ from p2pfl.course.runs.run_folder import read_mark
 from p2pfl.course.runs.script_folders import course_runs, member_folder, members_in
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, JournalError, NoModelYet, require
+from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.lineage import is_replaced
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.member.older_models import OlderModel, older_models_in
@@ -31,7 +32,6 @@ from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
-from p2pfl.script.backend.models import frozen_digest
 from p2pfl.script.backend.stop_record import StopRecord
 from p2pfl.script.loop.last_start import endless_loop_in
 from p2pfl.script.stored.last_model import LAST_MODEL, LastModel, last_model_in
@@ -218,7 +218,7 @@ def _overlaid(layers: list[Tensors]) -> Tensors:
 
 
 def _digest_without(whole: Tensors, own: Tensors) -> str:
-    """The `frozen_digest` of the other tensors, without torch."""
+    """The `FrozenHashes.digest` of the other tensors, without torch."""
     digest = hashlib.blake2b(digest_size=16)
     for name, dtype, shape in sorted({*whole.schema} - {*own.schema}):
         raw = np.frombuffer(whole[name], np.uint8)
@@ -227,7 +227,7 @@ def _digest_without(whole: Tensors, own: Tensors) -> str:
 
 
 def _has_frozen(result: StepResult) -> bool:
-    return result.loop is not None and result.loop.terms.frozen != frozen_digest(())
+    return result.loop is not None and result.loop.terms.frozen != FrozenHashes().digest
 
 
 def _course_model(folder: Path, round: int | None) -> StoredModel:
@@ -236,7 +236,7 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
     journal = Journal(Folder(folder), "" if mark is None else mark.run)
     first = _first_layout(journal)
     shape = CourseShape(object_of(folder / "course.json"))
-    warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
+    warnings = [_FROZEN] if first is not None and first.frozen != FrozenHashes().digest else []
     has_ended = (folder / MODEL).exists()
     older = {model.rounds: model for model in older_models_in(folder.parent)}
     stopped = _open_stop(folder.parent)

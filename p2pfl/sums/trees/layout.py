@@ -34,8 +34,8 @@ _STORAGE: dict[DType, str] = {
 }  # fmt: skip
 ALIGNED = 8
 """Each leaf begins at a multiple of so many bytes."""
-# As Flax, torch and Keras name them.
-_STATISTIC = re.compile(r"(^|[./])(batch_stats\.|(running_mean|running_var|moving_mean|moving_variance)$)")
+# As Flax, torch, Keras and NNX name them.
+_STATISTIC = re.compile(r"(^|[./])(batch_stats\.|(running_(mean|var)|moving_(mean|variance)|(mean|var)\.value)$)")
 _KEPT_LAYOUTS = 12  # a program has a few different trees
 _MAX_QUOTED = 200  # characters of a name
 

@@ -7,6 +7,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.script.backend.models import shared_model
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from tests.script.simulation.test_scripts import outage, shares_a_model
@@ -83,6 +84,38 @@ def test_a_module_and_an_optimizer_of_nnx_are_loaded_in_place(jax, tmp_path):
         p2pfl.simulate(function, nodes=3, arguments=[True])
     with pytest.raises(ConfigError, match="one object"):
         p2pfl.simulate(shares_a_model, nodes=3, arguments=[nnx.Linear(1, 1, rngs=nnx.Rngs(0))])
+
+
+@pytest.mark.parametrize("topology", [{}, {"topology.family": "star"}], ids=["peers", "star"])
+@pytest.mark.parametrize("is_older", [False, True])
+def test_the_batch_norm_of_nnx_has_running_statistics(jax, tmp_path, monkeypatch, topology, is_older):
+    """An older loop has begun with them as trained leaves, and goes on so after a restart."""
+    from flax import nnx
+
+    def function():
+        model = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
+        with p2pfl.Group(patience=3600) as group:
+            for round in group.rounds(model, 3, momentum=0 if topology or is_older else 0.5, local=[]):
+                monkeypatch.undo()
+                model.var[...] *= 0.1
+                round.average()
+        return float(model.var[0])
+
+    if is_older:
+        monkeypatch.setattr("p2pfl.script.backend.models.named_statistics", lambda _: ())
+    settings = topology | outage(tmp_path, "1,15,0", "1,17,1")
+    outcome = p2pfl.simulate(function, nodes=3, train_seconds=10, settings=settings)
+    assert outcome.sites[1].restarts == 1
+    assert outcome.results == pytest.approx([1e-3] * 3, rel=0.01)
+
+
+def test_a_parameter_of_nnx_may_be_called_mean(jax):
+    from flax import nnx
+
+    model = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
+    model.mean = nnx.Param(model.mean[...])
+    layout = FlatTree.of(model).layout
+    assert [layout.leaves[at].name for at in shared_model(model).statistics(layout)] == ["var.value"]
 
 
 def regression(jax, way, *, is_sparse=False):

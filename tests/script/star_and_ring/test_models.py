@@ -42,7 +42,7 @@ def network(outputs=2, frozen=None, largest=None):
         (network, lambda: network(3), r"has 0.bias \(2,\), yours has 0.bias \(3,\)"),
         (network, lambda: network().append(nn.Linear(2, 2)), r"1.weight \(2, 2\).*which the course does not train"),
         (lambda: network().append(nn.Linear(2, 2)), network, r"1.weight \(2, 2\).*which your model lacks"),
-        (lambda: network(frozen=1), lambda: network(frozen=2), "other frozen parameters"),
+        (lambda: network(frozen=1), lambda: network(frozen=2), "frozen parameters differ.*0.weight"),
     ],
     ids=["wider", "longer", "shorter", "frozen"],
 )

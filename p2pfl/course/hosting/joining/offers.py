@@ -95,7 +95,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
     only_classes: bool = field(default=False, repr=False, kw_only=True)
     """Whether the sites complete this draft by their classes alone, without a sum."""
     meanings: dict[str, str] = field(default_factory=dict, repr=False, kw_only=True)
-    """Digests of the model's labels, vocabulary and LoRA's scaling, for the clients that use `layout`."""
+    """Digests of the model's labels, vocabulary and adapters, for the clients that use `layout`."""
 
     @property
     def hub(self) -> str:

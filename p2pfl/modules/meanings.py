@@ -9,7 +9,7 @@ import dataclasses
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -23,6 +23,8 @@ _DIFFERENCES = {
     "the same order at every site, in the model and in the data",
     "vocabulary": "the tokenizer's vocabulary differs among the sites, so the mean would mix up their tokens; load the "
     "same tokenizer at every site, and add tokens in the same order",
+    "monitors": "the trainers' early stopping, plateau schedulers or best checkpoints differ among the sites, or from "
+    "those with which the run has begun; give all sites the same ones with the same settings, or begin a new run",
     "lora": "LoRA's scaling differs among the sites, so the same adapter would give different models; use the same "
     "lora_alpha, alpha_pattern and use_rslora at every site",
 }
@@ -63,13 +65,13 @@ def adapter_settings(module: nn.Module, personal: Iterable[object] = ()) -> dict
     return _digests(**values)
 
 
-def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any) -> None:
-    """Tell `meanings_of` what only a trainer knows: the model around the shared part, and a tokenizer or processor."""
+def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any, monitors: Sequence[str] = ()) -> None:
+    """Tell `meanings_of` what only a trainer knows: the model around the shared part, a tokenizer, and its monitors."""
     tokens = _tokens(getattr(tokenizer, "tokenizer", tokenizer))
     has_embeddings = any(getattr(layer, "num_embeddings", 0) >= len(tokens) for layer in shared.modules())
     if shared is not whole and not has_embeddings:  # each site keeps its own
         tokens = []
-    vars(shared)[_ATTACHED] = _digests(labels=_labels(shared, whole), vocabulary=tokens)
+    vars(shared)[_ATTACHED] = _digests(labels=_labels(shared, whole), vocabulary=tokens, monitors=[[*monitors]])
 
 
 def meanings_difference(own: Mapping[str, str], others: Mapping[str, str]) -> str:

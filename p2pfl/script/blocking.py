@@ -119,6 +119,10 @@ class BlockingRound[TreeT]:
         return self._round.skipped
 
     @property
+    def has_mean(self) -> bool:
+        return self._round.has_mean
+
+    @property
     def state(self) -> TreeT:
         return self._round.state
 
@@ -128,6 +132,9 @@ class BlockingRound[TreeT]:
 
     def average(self, weight: float = 1) -> None:
         self._thread.run(lambda: self._round.average(weight))
+
+    def keep(self) -> None:
+        self._thread.run(self._round.keep)
 
     def __repr__(self) -> str:
         return repr(self._round)

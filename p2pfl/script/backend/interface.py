@@ -12,6 +12,7 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
+from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.run_stop import RunStop
@@ -20,6 +21,7 @@ from p2pfl.script.local.state import LoopPlace
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.sums.vectors import Vector
 
 __all__ = ["GlobalModel", "LoopBackend", "RoundMean", "StartJudge", "require_same_layout"]
 
@@ -65,6 +67,7 @@ class LoopBackend(Protocol):
     gate: Gate
     noise: GroupNoise
     stop: RunStop
+    best: BestModels
     stage: int
     """That of this loop in the script, from `opening` on."""
     form: FlatTree[Any]
@@ -80,6 +83,20 @@ class LoopBackend(Protocol):
     @property
     def patience(self) -> float:
         """The largest of any site in the run."""
+
+    @property
+    def why_no_global_model(self) -> str:
+        """Says why the sites do not all get one model in each round; empty if they do."""
+
+    @property
+    def packed_size(self) -> int:
+        """The bytes of a result of `packed`."""
+
+    def packed(self, content: TreeBytes) -> Vector:
+        """A global model as `BestModel` has it. It blocks."""
+
+    def unpacked(self, packed: Vector) -> TreeBytes:
+        """The inverse of `packed`."""
 
     def begun_names(self) -> list[str] | None:
         """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""

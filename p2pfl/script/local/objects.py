@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.state import Pieces, dump
 from p2pfl.modules.same_memory import arrays_in, same_memory
-from p2pfl.modules.stateful import access_to, default_generators, has_field
+from p2pfl.modules.stateful import access_to, default_generators, has_field, is_nnx
 from p2pfl.sums.trees.packing import Packer, Unpacker
 from p2pfl.sums.trees.walk import check_depth
 from p2pfl.text import joined
@@ -95,6 +95,10 @@ class LocalObjects:
         kinds = (np.ndarray,) if torch is None else (np.ndarray, torch.Tensor, torch.nn.Module)
         of_flax = getattr(sys.modules.get("flax.nnx"), "Module", ())
         return [each for each in _members(self._objects, set()) if isinstance(each, (kinds, of_flax))]
+
+    def has_layers(self) -> bool:
+        """Whether any of `personal` may be a part of the site's model. A single number, such as a loss, is none."""
+        return any(map(_is_layer, self.personal()))
 
     def possible_averages(self) -> list[Any]:
         """The modules among them, and the objects that keep a copy of parameters as those of diffusers do."""
@@ -229,6 +233,12 @@ def _load(unpacker: Unpacker, packed: Any, name: str, cure: str, target: Any) ->
             f"{name} does not fit its saved state ({' '.join(str(error).split()):.300}); build it before the loop as "
             f"it was when it was saved, with all its layers or parameter groups, or {cure}"
         ) from error
+
+
+def _is_layer(personal: Any) -> bool:
+    if is_array(personal):
+        return bool(personal.ndim or getattr(personal, "requires_grad", False))
+    return is_nnx(personal) or next(personal.parameters(), None) is not None
 
 
 def _is_blank(found: Any) -> bool:

@@ -99,6 +99,8 @@ class GroupEntry(ProcessEntry[Program]):
         self._stack.callback(self.program.recorder.close)
         self.program.stop.open()
         self._stack.callback(self.program.stop.close)
+        member.node.add(self.program.best)
+        self._stack.callback(member.node.remove, self.program.best)
         member.start(self.program.stop.raise_once_stopped())
         await self._compare_start(member.node.members.own.run, site.run.home, site.gate)
         await self.program.noise.adopt(self._options.noise)

@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.errors import UserError
+from p2pfl.errors import SumLost, UserError
 from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.results import LoopTerms, StepResult
 from p2pfl.group.status.notices import RoundAveraged
@@ -34,6 +34,8 @@ from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LoopPlace
+from p2pfl.script.local.unended import RoundStart
+from p2pfl.script.loop.best_round import BestObstacles, BestRound
 from p2pfl.script.loop.loop_task import LoopTask
 from p2pfl.script.loop.phases import (
     FragmentDue,
@@ -73,6 +75,8 @@ class GroupRound[ModelT]:
         """Whether this member's change is in the mean that `average` has loaded, with `overlap` the round before's."""
         self.skipped = False
         """Whether `average` has found this member's update unusable, as with `weight=0`. Drop the rows behind it."""
+        self.has_mean = False
+        """Whether `average` has loaded this round's mean. It has not if that is lost, or if this site is far behind."""
         self._rounds = rounds
 
     @property
@@ -96,13 +100,23 @@ class GroupRound[ModelT]:
         end = await self._rounds.average(self, checked_weight(weight))
         self.counted = end.is_counted
         self.skipped = end.is_skipped
+        self.has_mean = end.has_mean
+
+    async def keep(self) -> None:
+        """Make this round's mean the result of the loop, until a later round is kept. The training goes on as before.
+
+        Call it at all sites, after `average`, if the pooled score is the best so far. A site that has missed a better
+        round is overruled. Raises ConfigError if the sites do not get one model in each round, or if `local` has
+        personalized layers. Raises SumLost if the mean is lost; see `has_mean`.
+        """
+        await self._rounds.keep(self)
 
     def __repr__(self) -> str:
         return f"<Round {self.number}>"
 
 
 class GroupRounds[ModelT]:
-    """The rounds of one model, for `async for`. When the loop ends, it is the last global model."""
+    """The rounds of one model, for `async for`. When the loop ends, it is the last global model, or the kept one."""
 
     def __init__(
         self,
@@ -124,6 +138,7 @@ class GroupRounds[ModelT]:
         self._frozen: FrozenCheck | None = None  # likewise
         self._averages: LocalAverageCheck | None = None  # likewise
         self._skips: RoundSkips | None = None  # likewise, from LoopEntered on
+        self._best: BestRound | None = None  # likewise
         self._is_finished = False  # whether the loop has had its last round, or the script has called `finish`
         self._finishing: int | None = None  # the round in which the script has called `finish`
         self._backend: LoopBackend  # from LoopOpening on
@@ -132,7 +147,7 @@ class GroupRounds[ModelT]:
 
     @property
     def state(self) -> ModelT:
-        """The model. After the loop, it is the last global model."""
+        """The model. After the loop, it is the loop's result."""
         model: ModelT = self._model.state
         return model
 
@@ -169,7 +184,10 @@ class GroupRounds[ModelT]:
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
         # The round before ends only now, since the script may have changed its local state after the mean.
-        await self._end_round()
+        if self._best is not None:
+            await self._best.end_round()
+        self._charge_local_state()
+        await self._script.end_round()
         self._script.find_optimizers()
         round = await self._next_round()
         # The saved state belongs to one loop and one round, so it can be found only once the loop is open.
@@ -183,11 +201,6 @@ class GroupRounds[ModelT]:
             if self._noise is not None:
                 self._noise.begin_round(round.number, self._model)
         return round
-
-    async def _end_round(self) -> None:
-        """Save the local state, once in each round. A trainer's callback does that early, before a long evaluation."""
-        self._charge_local_state()
-        await self._script.end_round()
 
     def _charge_local_state(self) -> None:
         """Charge the steps of DP-SGD that outlast this round, in the local state or, with overlap, in the model.
@@ -224,6 +237,8 @@ class GroupRounds[ModelT]:
         if self._round is not None:
             self._script.refuse_edit(self._backend.gate)
         training = await self._next_training()
+        if self._best is not None:
+            await self._best.catch_up(self._backend.common.rounds if training is None else training.number)
         if training is None:
             await self._backend.stop.confirm()  # before `close`, which would record the loop as finished
             self._is_finished = True
@@ -296,6 +311,8 @@ class GroupRounds[ModelT]:
             await backend.open(form, addend, terms, frozen, self._checks)
         self._skips = RoundSkips(backend, self._checks, self._settings)
         self._taken = backend.common
+        self._best = BestRound(backend, has_own_layers=self._script.local.has_layers())
+        await self._best.open()
         self._enter(LoopEntered())
 
     def _watch_unshared(self) -> None:
@@ -428,9 +445,11 @@ class GroupRounds[ModelT]:
         self, number: int, read: Callable[[], FlatTree[Any]], weight: float, skips: RoundSkips
     ) -> RoundEnd:
         """Wait for the mean of the whole model, and load it."""
+        assert self._best is not None, "the loop is open"
         awaiting = self._backend.stop.awaiting(self._backend.stage, number + 1, has_update=weight > 0)
         with self._backend.averaging(), awaiting:
             self._enter(RoundAveraging(number))
+            self._best.begin_mean(number + 1)
             self._backend.stop.raise_if_stopped()  # a further mean could replace the model before the spoilt one
             is_bad = await skips.is_bad_update(read, weight, self._taken)
             if is_bad:
@@ -450,7 +469,8 @@ class GroupRounds[ModelT]:
         if not isinstance(self._phase, LoopClosed):
             self._load_after(mean)
         is_bad = is_bad or mean.is_withdrawn
-        return RoundEnd(mean.is_counted, is_bad or not weight, mean.is_deferred, is_bad)
+        has_mean = self._best.note_mean(number + 1, mean)
+        return RoundEnd(mean.is_counted, is_bad or not weight, mean.is_deferred, is_bad, has_mean)
 
     def _load_after(self, mean: RoundMean) -> None:
         """Give the script its model for the rest of the round.
@@ -499,6 +519,25 @@ class GroupRounds[ModelT]:
         self._put(common.content)
         self._backend.note_loaded(common)
 
+    async def keep(self, round: GroupRound[ModelT]) -> None:
+        """See `GroupRound.keep`."""
+        if round is not self._round or not self.is_open:
+            raise UserError(f"round {round.number + 1} is over; call round.keep() within its round")
+        try:
+            await self._keep(round.number + 1)
+        except SumLost:
+            self._script.distrust_round()  # its local state may have a best score that no global model has
+            raise
+
+    async def _keep(self, rounds: int) -> None:
+        assert self._best is not None, "the loop is open"
+        await self._best.keep(rounds, is_averaged=not isinstance(self._phase, RoundTraining))
+
+    async def obstacles(self) -> BestObstacles:
+        """What this loop lacks for a trainer's decisions. It is a coroutine for the same reason as `_place`."""
+        assert self._best is not None, "the loop is open"
+        return BestObstacles(self._backend.why_no_global_model, self._best.obstacle)
+
     # -- the end -----------------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
@@ -534,6 +573,7 @@ class GroupRounds[ModelT]:
         if was_entered:  # otherwise there is no global model, and the script keeps its own
             self._tell_counts()
             self._load_last_model(phase)
+            self._load_best_model()
 
     def _tell_counts(self) -> None:
         """Say who was in how many means, unless all were in all, or the sites are meant to come and go."""
@@ -554,6 +594,14 @@ class GroupRounds[ModelT]:
             # taken the model before it, so they end with that one.
             travelling.cancel()
             self._load(self._taken)
+
+    def _load_best_model(self) -> None:
+        assert self._best is not None, "the loop was entered"
+        content = self._best.content()
+        self._best.leave()
+        if content is not None:
+            self._taken = RoundStart(content, self._taken.rounds)  # the local state still is that of the last round
+            self._put(content)
 
     def tell_of_dropped(self) -> None:
         """See `ScriptState.tell_of_dropped`."""

@@ -154,6 +154,11 @@ class ScriptState:
         if self._round == _OpenRound(number, "averaging"):
             self._round = _OpenRound(number, "deferred" if end.is_deferred else "averaged", end.is_skipped)
 
+    def distrust_round(self) -> None:
+        """Save nothing if the script leaves its loop in this round, so that a restart repeats it."""
+        if self._round is not None:
+            self._round = self._round._replace(point="averaging")
+
     async def end_round(self) -> None:
         """Call it when the script asks for the next round. Raises ConfigError."""
         ended = self._round
@@ -232,7 +237,7 @@ class ScriptState:
             self._emit(
                 Note(
                     f"{name} was changed after the loop, so the numbers that are pooled now are shown with '(changed "
-                    "model)'; to make the best round the run's result, load it at the top of one more round"
+                    "model)'; to make the best round the run's result, call round.keep() in it"
                 )
             )
         return bool(name)

@@ -53,6 +53,7 @@ class RoundEnd(NamedTuple):
     is_deferred: bool = False
     is_bad: bool = False
     """Whether the training has gone wrong, and may have spoilt the local state too."""
+    has_mean: bool = False
 
 
 class RoundSkips:

@@ -25,6 +25,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.privacy.gate import Gate
+from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.empty_result import LastResult
 from p2pfl.script.backend.interface import LoopBackend
 from p2pfl.script.backend.noise import GroupNoise
@@ -121,6 +122,7 @@ class MemberProgram(Protocol):
     last: LastResult | None
     noise: GroupNoise
     stop: RunStop
+    best: BestModels
 
     @property
     def step(self) -> int: ...
@@ -312,6 +314,8 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
                     await asyncio.wait([self._admission])
             if self.program is not None and self.node.is_running:
                 await self._settle_stop(self.program.stop, error)
+                if error is None:
+                    await self.program.best.hand_on()
                 # A second start may be meant for sites that have missed the end, and only a good leave waits for them.
                 serves_late_sites = self._starts is not None and self._starts.is_stopped_at_end
                 await self._leave(self.program, None if serves_late_sites and self._has_left_before else error)

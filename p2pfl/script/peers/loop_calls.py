@@ -55,8 +55,9 @@ from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend, check_values
+from p2pfl.sums.vectors import Vector
 from p2pfl.system.offload import offload
 
 __all__ = ["LoopCalls"]
@@ -74,6 +75,7 @@ class LoopCalls:
         self.gate = program.noise.gate
         self.noise = program.noise
         self.stop = program.stop
+        self.best = program.best
         self.stage = 0  # until `opening`
         self.form: FlatTree[Any]
         self.replayed: RoundStart | None = None
@@ -124,6 +126,20 @@ class LoopCalls:
     @property
     def patience(self) -> float:
         return self._member.caller.steps.patience
+
+    @property
+    def why_no_global_model(self) -> str:
+        return "with overlap, the sites have one model only at the end" if self._settings.overlap else ""
+
+    @property
+    def packed_size(self) -> int:
+        return self.form.layout.nbytes
+
+    def packed(self, content: TreeBytes) -> Vector:
+        return self.form.layout.joined(content)
+
+    def unpacked(self, packed: Vector) -> TreeBytes:
+        return packed
 
     @property
     def _end(self) -> int:

@@ -14,6 +14,7 @@ from p2pfl.script.backend.interface import LoopBackend
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.state import LoopPlace
+from p2pfl.script.loop.best_round import BestObstacles
 from p2pfl.script.loop.last_loop import LastLoop
 from p2pfl.script.loop.rounds import GroupRound, GroupRounds
 from p2pfl.script.loop.skips import RoundEnd
@@ -47,6 +48,8 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         self._given_out: TreeBytes | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
         self._share_rounds = 0
+        self._best_share: tuple[FlatTree[Any], Vector] | None = None  # since `break` cannot ask the speaker for it
+        self._best_rounds = 0
         self._copies = voice.copies()
         self._has_left = False  # on this rank
 
@@ -111,6 +114,18 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
 
         return await self._voice.together(call)
 
+    async def _keep(self, rounds: int) -> None:
+        work = partial(super()._keep, rounds)
+        await self._voice.together(partial(self._spoken, "round.keep", work))
+
+    async def obstacles(self) -> BestObstacles:
+        work = super().obstacles
+
+        async def speak(_: ProcessEntry[Any]) -> list[str]:
+            return [*await work()]
+
+        return BestObstacles(*await self._voice.together(partial(self._voice.spoken, "the next round", speak)))
+
     async def finish(self) -> None:
         work = super().finish
         await self._voice.together(lambda: self._voice.spoken("finish", lambda _: work()))
@@ -122,6 +137,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         if self._share is not None:
             self._has_left = True
             self._task.note_end()
+            self._share = self._best_share or self._share
             self._script.load(*self._share)
 
     @property
@@ -158,14 +174,18 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
             result = await work()
             common = self._taken.content
             loads = [common is not self._given_out, self._wanted is not None, self._wanted is common]
-            return [result, self._taken.rounds, *loads]
+            best = None if self._best is None else self._best.model
+            return [result, self._taken.rounds, 0 if best is None else best.rounds, *loads]
 
         try:
-            result, self._share_rounds, is_common_new, is_put, wants_common = await self._voice.spoken(
-                call, speak, weight
-            )
+            answer = await self._voice.spoken(call, speak, weight)
         finally:
             self._tree.release()
+        result, self._share_rounds, best_rounds, is_common_new, is_put, wants_common = answer
+        if best_rounds != self._best_rounds:
+            self._best_rounds = best_rounds
+            best = None if self._best is None else self._best.content()
+            self._best_share = await self._scattered(call, best) if best_rounds else None
         if is_common_new or self._share is None:
             common = self._taken.content if self._voice.ranks.speaks else None
             self._voice.last = self._share = await self._scattered(call, common)

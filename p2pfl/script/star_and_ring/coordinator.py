@@ -28,6 +28,7 @@ from p2pfl.host.monitoring.words import number
 from p2pfl.link.address import parse_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.script.backend.best_models import BestModels, BestPlace
 from p2pfl.script.places.variables import COURSE_TABLES
 from p2pfl.script.star_and_ring.course import ScriptCourse
 from p2pfl.script.star_and_ring.finished_runs import FinishedRuns
@@ -134,7 +135,8 @@ class _Coordinator:
     async def _wait_for_run(self) -> RunHome:
         finished = FinishedRuns(self.node, self._course, self._runs.folder, self._options)
         lobby = Lobby(self.node, self._runs, finished, is_edge=self._is_edge)
-        self.node.add(lobby, finished)
+        best = BestModels(BestPlace(self.node, home=None, partners=list, finished_home=finished.folder_for))
+        self.node.add(lobby, finished, best)
         async with self._process.up():
             self._introduce()
             return await lobby.next_run()

@@ -138,6 +138,19 @@ class ScriptCourse:
         return not isinstance(course, SamplingSettings)
 
     @property
+    def why_no_global_model(self) -> str:
+        """See `LoopBackend`."""
+        if not self.has_server:
+            return "in gossip, each site has a model of its own"
+        if len(self.coordinators) > 1:
+            return "in a hierarchy, a site has the model of its edge server"
+        if self.shape.ends_with_own_models:
+            return "this course gives each site a model of its own"
+        if not self.is_in_step:
+            return "this course gives a site only some of the rounds"
+        return ""
+
+    @property
     def drops_updates(self) -> bool:
         """Whether a round of a healthy run may go without an update that it has asked for."""
         course = self._config.course

@@ -162,6 +162,11 @@ class FinishedRuns:
         self._note_question(peer)
         return home
 
+    def folder_for(self, peer: Peer, run: str) -> Path | None:
+        """See `BestPlace.finished_home`."""
+        home = self._home_of(run)
+        return None if home is None or self._seat_of(peer, home) is None else home.path
+
     def _has_run_of(self, home: RunHome, request: SeatScript) -> bool:
         """Whether a finished run has the course of a site. It may lack settings that p2pfl has got since."""
         stored = home.facts.settings

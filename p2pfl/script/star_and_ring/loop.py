@@ -58,7 +58,9 @@ from p2pfl.script.star_and_ring.updates import SentUpdate, TrainedRound, UpdateS
 from p2pfl.script.star_and_ring.vector import CourseVector
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.sums.vectors import Vector
 from p2pfl.system.offload import offload
 from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import TensorSpec
@@ -85,6 +87,7 @@ class CourseLoop:
         self.gate = program.noise.gate
         self.noise = program.noise
         self.stop = program.stop
+        self.best = program.best
         self.stage = int(ScriptStage.LOOP)
         self._program = program
         self._report = program.report
@@ -140,6 +143,20 @@ class CourseLoop:
     @property
     def patience(self) -> float:
         return self._seat.meeting.patience
+
+    @property
+    def why_no_global_model(self) -> str:
+        return self._course.why_no_global_model
+
+    @property
+    def packed_size(self) -> int:
+        return self._vector.nbytes
+
+    def packed(self, content: TreeBytes) -> Vector:
+        return self._vector.params(content).view("u1")
+
+    def unpacked(self, packed: Vector) -> TreeBytes:
+        return self._vector.content(self._vector.layout.views(packed.view("<f4")))
 
     @property
     def _start(self) -> SiteModel:

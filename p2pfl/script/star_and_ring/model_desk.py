@@ -25,7 +25,9 @@ from p2pfl.rounds.finish.agreeing import keep_agreed
 from p2pfl.rounds.messages import MODEL
 from p2pfl.script.star_and_ring.meeting import ScriptMeeting
 from p2pfl.script.star_and_ring.record import RunHome
-from p2pfl.script.stored.last_model import LastModelFile
+from p2pfl.script.stored.group_model import final_vector
+from p2pfl.script.stored.last_model import LastModelFile, last_model_in
+from p2pfl.sums.vectors import Vector
 from p2pfl.terminal.console import Display
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -107,6 +109,17 @@ class ModelDesk:
     def keep_before(self, stage: int, rounds: int) -> None:
         """See `StopPlace.keep_model_before`."""
         self._file.keep_before(stage, rounds)
+
+    async def own_model(self, rounds: int) -> Vector | None:
+        """At the server, its model after so many rounds, as bytes. A site names a round before it begins the next."""
+        home = self._meeting.home
+        last = await asyncio.to_thread(last_model_in, home.path)
+        if last is not None and last.rounds == rounds:
+            return last.params.view("u1")
+        if rounds not in (home.facts.rounds, home.facts.end):
+            return None
+        await wait_while(self._node, lambda: not self._meeting.is_over, None)  # `ScriptSeat.run_course` ends this wait.
+        return (await asyncio.to_thread(final_vector, home.path / COURSE_RUN)).view("u1")
 
     async def final_model(self) -> dict[str, Floats]:
         """The model with which this node's course has ended."""

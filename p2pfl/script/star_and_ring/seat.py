@@ -37,11 +37,14 @@ from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.privacy.gate import Gate
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.steering import Steering
+from p2pfl.script.backend.best_file import LoopId
+from p2pfl.script.backend.best_models import BestModels, BestPlace
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop, StopPlace
 from p2pfl.script.star_and_ring.adder import ScriptAdder
@@ -50,7 +53,7 @@ from p2pfl.script.star_and_ring.course import ScriptCourse
 from p2pfl.script.star_and_ring.finished_runs import FinishedRuns
 from p2pfl.script.star_and_ring.means import MeanBook
 from p2pfl.script.star_and_ring.meeting import ScriptMeeting
-from p2pfl.script.star_and_ring.messages import ScriptPlace
+from p2pfl.script.star_and_ring.messages import ScriptPlace, ScriptStage
 from p2pfl.script.star_and_ring.missed_end import EndWatch
 from p2pfl.script.star_and_ring.model_desk import NO_FINAL_MODEL, FetchedModel, ModelDesk
 from p2pfl.script.star_and_ring.record import RunHome
@@ -126,6 +129,7 @@ class ScriptSeat:
         self.stop = RunStop(place, gate)
         self.finished = FinishedRuns(self.node, course, self.home.path.parent.parent, options, self.meeting)
         self.meeting.seat_in_finished = self.finished.seat_for
+        self.best = BestModels(BestPlace(self.node, self.home.path, self._partners, self.finished.folder_for))
         self.missed = EndWatch(self.meeting, self.places, self.results)
         self.attendance = StarAttendance(self.meeting, self.places)
         self.steering = Steering(self.means.note)
@@ -157,6 +161,12 @@ class ScriptSeat:
     def _adds(self) -> bool:
         return self.places.adder() == self.node.id
 
+    def _partners(self) -> list[Peer]:
+        """A site also asks a server that has gone on to another run."""
+        if self.meeting.seat:
+            return [peer for peer in self.node.peers if peer.id == self.home.facts.hub]
+        return [peer for peer in self.node.peers if self.meeting.is_member(peer)]
+
     @cached_property
     def floors(self) -> SiteMinimums:
         """The site's rules for the sums that it enters. Read it after `take_seat`, since it needs the run and hub."""
@@ -177,7 +187,7 @@ class ScriptSeat:
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
-            node.add(self.meeting, self.places, self.steering, self.finished, self.comparison)
+            node.add(self.meeting, self.places, self.steering, self.finished, self.comparison, self.best)
             node.announce_pauses()  # A script may hold the GIL, and the peers must not take this node for dead then.
             held.push_async_callback(self._stop)
             is_up = asyncio.Event()
@@ -311,6 +321,8 @@ class ScriptSeat:
             self._open_exchange()
         self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
         self.stop.open()  # It ends with the node, which serves only this run.
+        if self.is_server and not self.course.why_no_global_model:
+            await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), self.desk.own_model)
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
         for work in (self.meeting.spread, adder.serve, self._steer, self._keep_saving):

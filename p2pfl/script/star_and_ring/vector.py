@@ -43,13 +43,22 @@ class CourseVector:
         require(len(self.layout.entries) == len(leaves), "two leaves of the model have one name; use keys without dots")
         check_layout(self.layout.entries, len(self._trained))
 
-    def first(self, content: TreeBytes, normalising: tuple[str, ...]) -> FirstModel:
+    @property
+    def nbytes(self) -> int:
+        return self.layout.numel * np.dtype(np.float32).itemsize
+
+    def params(self, content: TreeBytes) -> Floats:
+        """A new vector with these leaves."""
         params = _new_vector(self.layout.numel)
         arrays = self.layout.views(params)
         for leaf, entries in self._sent(content):
             values = arrays[leaf.name].reshape(-1)
             for chunk in chunks_of(len(entries)):
                 values[chunk] = values_of(entries[chunk], leaf.dtype)
+        return params
+
+    def first(self, content: TreeBytes, normalising: tuple[str, ...]) -> FirstModel:
+        params = self.params(content)
         meanings = self._terms.meanings
         trained = len(self._trained)
         return FirstModel(self.layout.entries, trained, self._terms.frozen, params, (), meanings, normalising)

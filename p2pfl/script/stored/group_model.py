@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -32,16 +32,17 @@ from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
+from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path
 from p2pfl.script.backend.stop_record import StopRecord
 from p2pfl.script.loop.last_start import endless_loop_in
-from p2pfl.script.stored.last_model import LAST_MODEL, LastModel, last_model_in
+from p2pfl.script.stored.last_model import COURSE_STAGE, LAST_MODEL, LastModel, last_model_in
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.text import joined, one_line
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["StoredModel", "agreed_members", "refuse_unused", "stored_model"]
+__all__ = ["StoredModel", "agreed_members", "final_vector", "refuse_unused", "stored_model"]
 
 _FROZEN = (
     "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
@@ -66,9 +67,9 @@ class StoredModel:
 
 
 def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
-    """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError.
+    """The model after so many rounds of a loop; by default the kept one, or else the latest. Loops count from 1.
 
-    While a stop that has followed a mean is open, the default is the latest model before that mean.
+    Raises ConfigError. While a stop that has followed a mean is open, the default is the latest model before it.
     """
     if fetched := fetched_runs(path):
         require(len(fetched) == 1, f"{path} has several runs; name one of {', '.join(map(str, fetched))}")
@@ -107,16 +108,44 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     stop_warnings: list[str] = []
     if round is None and stopped is not None and loop == stopped_loop:
         stored, stop_warnings = _before_stop(run.path, stopped, stored)
-    round = _chosen_round(run.path, round, stored, needs_mean=is_endless and loop == 1)
-    content = common.content if round == common.rounds else _older_content(older.pop(round))
-    description = f"the global model after {round} round{'s' * (round != 1)}"
+    best = _best_among_peers(run.home, common)
+    if best is not None and (round == best.rounds or (round is None and not stop_warnings)):
+        round, content = best
+        older.pop(round, None)
+        description = _kept(best)
+    else:
+        round = _chosen_round(run.path, round, stored, needs_mean=is_endless and loop == 1)
+        content = common.content if round == common.rounds else _older_content(older.pop(round))
+        description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
         description += f" of loop {loop} of {max(loops)}"
-    earlier = {number: loops[number] for number in sorted(loops) if number < loop}
+    earlier = {number: _with_best(run.home, loops[number]) for number in sorted(loops) if number < loop}
     tensors, notes = _with_earlier(common, _tensors(common, content), earlier, is_chosen=is_chosen)
     warnings = [] if is_endless else _warnings(run, state, common)
     warnings = [*(stop_warnings or warnings), *notes]
     return StoredModel(run.home, tensors, description, warnings, [*older.values()], is_first_weights=round == 0)
+
+
+def _best_model(home: Path, loop: LoopId) -> BestModel | None:
+    try:
+        return best_model_in(home, loop)
+    except JournalError as error:
+        raise ConfigError(f"{best_model_path(home, loop)} cannot be used: {error}; {_OTHER_HOST}") from error
+
+
+def _best_among_peers(home: Path, common: StepResult) -> BestModel | None:
+    assert common.loop is not None, "it is a loop's model"
+    return _best_model(home, LoopId(common.call.position.stage, common.loop.origin))
+
+
+def _with_best(home: Path, common: StepResult) -> StepResult:
+    """The model with which a loop has ended."""
+    best = _best_among_peers(home, common)
+    return common if best is None else replace(common, content=best.content)
+
+
+def _kept(best: BestModel) -> str:
+    return f"the kept model of round {best.rounds}"
 
 
 def _open_stop(home: Path) -> StopRecord | None:
@@ -247,7 +276,13 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
         round = _chosen_round(folder.parent, None, rounds, needs_mean=shape.is_endless)
     warnings += stop_warnings
     params = None  # It stays None for the final model.
-    if round in older:
+    origin = object_of(folder.parent / "script.json").get("run", "")
+    best = _best_model(folder.parent, LoopId(COURSE_STAGE, origin))
+    is_best = best is not None and round in (None, best.rounds)
+    if best is not None and is_best:
+        params = best.content.view("<f4")
+        older.pop(best.rounds, None)
+    elif round in older:
         params = _older_content(older.pop(round))
     elif round is not None or not has_ended:
         last = _last_model(folder, journal, [*older])
@@ -265,7 +300,7 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
             raise ConfigError(f"{folder} has lost the names of its model's tensors; {_OTHER_HOST}")
         arrays = ArrayLayout(first.layout).views(params)
         owner = "this site's own" if shape.flow == "peers" else "the global"
-        description = f"{owner} model after round {round}"
+        description = _kept(best) if best is not None and is_best else f"{owner} model after round {round}"
     if not (has_ended or shape.is_endless or stop_warnings):
         warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
@@ -304,6 +339,16 @@ def _refuse_untrained(folder: Path, journal: Journal) -> None:
         commit = journal.last()
         has_trained = commit is not None and commit.rounds > 0
         require(has_trained, f"{folder} has no trained model, since its run has finished without it; {_OTHER_HOST}")
+
+
+def final_vector(folder: Path) -> Vector:
+    """The model with which a course has ended, in the order of its layout. Raises ConfigError."""
+    mark = read_mark(folder)
+    first = None if mark is None else _first_layout(Journal(Folder(folder), mark.run))
+    if first is None:
+        raise ConfigError(f"{folder} has lost the names of its model's tensors; {_OTHER_HOST}")
+    arrays = _final_arrays(folder)
+    return np.concatenate([arrays[name].ravel() for name in ArrayLayout(first.layout).shapes])
 
 
 def _final_arrays(folder: Path) -> dict[str, Vector]:

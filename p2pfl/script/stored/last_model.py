@@ -20,11 +20,11 @@ from p2pfl.learn.known_hashes import known_hash
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.system.offload import offload
 
-__all__ = ["LAST_MODEL", "LastModel", "LastModelFile", "last_model_in"]
+__all__ = ["COURSE_STAGE", "LAST_MODEL", "LastModel", "LastModelFile", "last_model_in"]
 
 LAST_MODEL = "last-model.safetensors"
 _PREVIOUS_MODEL = "previous-model.safetensors"
-_STAGE = 1  # Such a run has one loop.
+COURSE_STAGE = 1  # Such a run has one loop.
 
 
 class LastModel(NamedTuple):
@@ -63,7 +63,7 @@ class LastModelFile:
         """Write a global model from its own memory, to which nobody may write meanwhile. Raises JournalError."""
         async with self._turn:
             digest = known_hash(params) or await offload(len(params), vector_hash, params)
-            model = OlderModel(_STAGE, rounds, digest, self._home)
+            model = OlderModel(COURSE_STAGE, rounds, digest, self._home)
             if model == self.kept:  # The round is repeated.
                 return
             if self.kept is None or rounds <= self.kept.rounds:

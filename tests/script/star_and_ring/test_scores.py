@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-import torch
 from torch import nn
 
 import p2pfl
@@ -102,7 +101,7 @@ def test_a_changed_model_without_a_weight_leaves_the_score_to_the_final_model(to
 
 
 @pytest.mark.costly(but=["early-star"])
-@everywhere
+@pytest.mark.parametrize("topology", ["peers", "star"])
 @pytest.mark.parametrize(("count", "restarts"), [(8, False), (2, False), (5, True)], ids=["early", "last", "restart"])
 def test_the_best_round_becomes_the_result(topology, count, restarts, tmp_path, capfd, caplog):
     names = {}
@@ -114,7 +113,7 @@ def test_the_best_round_becomes_the_result(topology, count, restarts, tmp_path, 
             return names["train_and_keep_best"](group, model, count, lambda _: train(model, group), loss_on, DATA)
 
     settings = {**TOPOLOGIES[topology], "train_seconds": 100}
-    if restarts:  # all sites, in the fourth round, when only their local state has the best weights
+    if restarts:  # all sites, in the fourth round, when only their folders have the best model
         changes = (f"{site},{at},{is_up}" for at, is_up in ((350, 0), (355, 1)) for site in range(settings["nodes"]))
         (tmp_path / "outage.csv").write_text("\n".join(changes))
         settings["availability.trace"] = str(tmp_path / "outage.csv")
@@ -123,43 +122,3 @@ def test_the_best_round_becomes_the_result(topology, count, restarts, tmp_path, 
     assert restarts or not warnings_in(capfd, caplog)
     assert p2pfl.load_run(tmp_path / "run")["weight"].item() == pytest.approx(1, abs=1e-4)
     assert read_result(tmp_path / "run", "it").rows[-1]["metrics"]["test"] == pytest.approx(0.25, abs=1e-4)
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("topology", ["peers", "star"])
-def test_with_momentum_the_last_round_stands_apart(topology, tmp_path):
-    def train_and_keep(group, model, **options):
-        for round in group.rounds(model, 4, **options):
-            train(model, group)
-            round.average()
-            if round.number == 1:
-                kept = {name: each.clone() for name, each in model.state_dict().items()}
-        return kept
-
-    def among_peers():
-        model = new_model()
-        with p2pfl.Group() as group:
-            kept = train_and_keep(group, model, momentum=0.9)
-            for round in group.rounds(model, 1):
-                model.load_state_dict(kept)
-                round.average()
-        return kept["weight"]
-
-    def with_server():
-        model = new_model()
-        with p2pfl.Group(run="all") as group:
-            kept = train_and_keep(group, model)
-        model.load_state_dict(kept)
-        with p2pfl.Group(run="best") as group:
-            for round in group.rounds(model, 1):
-                round.average()
-        return kept["weight"]
-
-    if topology == "peers":
-        kept, *_ = p2pfl.simulate(among_peers, settings=TOPOLOGIES["peers"], folder=tmp_path).results
-        result = tmp_path
-    else:
-        settings = {**TOPOLOGIES["star"], "course.name": "fedopt"}
-        kept, *_ = p2pfl.simulate(with_server, settings=settings, folder=tmp_path).results
-        [result] = tmp_path.glob("server/*/courses/best")
-    torch.testing.assert_close(p2pfl.load_run(result)["weight"], kept, atol=1e-5, rtol=0)

@@ -19,14 +19,15 @@ model = np.zeros(2, np.float32)
 best = {"loss": float("inf")}
 with p2pfl.Group() as group:
     for round in group.rounds({"w": model}, 5, local=[best]):
-        if round.number < 4 or is_late:
-            model += 0.5 + 0.01 * (group.index - 1)
-        else:
-            model[:] = best["weights"]
+        model += 0.5 + 0.01 * (group.index - 1)
         round.average()
         loss = group.average(float((model[0] - 1) ** 2), weight=1, name="validation")
         if loss < best["loss"]:
-            best.update(loss=loss, weights=model.copy())
+            best["loss"] = loss
+            if is_late:
+                best["weights"] = model.copy()
+            else:
+                round.keep()
     if is_late:
         model[:] = best["weights"]
     group.average(float(model[0]), weight=1, name="test")

@@ -192,7 +192,7 @@ async def _script(place: Launched, command: list[str], output: LabelledOutput, l
     if code:
         raise CourseError(
             f"the script of site-{place.rank} has ended with the code {code}, so all are stopped; mend what its "
-            "lines above name, and the same command continues an unfinished run"
+            "lines above name; the same command continues an unfinished run, and --fresh begins a new one"
         )
 
 

@@ -60,8 +60,8 @@ class TreeCall[TreeT](NamedTuple):
         if self.lacks_weight and has_floats and layout.numel <= MOST_RATIOS:
             raise ConfigError(
                 "group.average needs weight= here, since the digits of an unweighted mean of ratios, such as "
-                "accuracies, show each site's counts in spite of the masks; pass the number of rows behind the "
-                "value, as in weight=len(data), or weight=1 for equal weights"
+                "accuracies, show each site's counts in spite of the masks; pass the value's own denominator, such "
+                "as weight=len(data) for a loss, pool both counts with group.sum, or pass weight=1 for equal weights"
             )
 
     async def scores_changed_model(self, curves: Sized, weight: float) -> bool:

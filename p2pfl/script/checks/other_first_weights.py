@@ -22,7 +22,7 @@ def check_shared(stops: Stops, names: str, *, is_answered: bool) -> None:
     if not names:
         return
     cause = f"the sites begin with different values of {names}, and this site's would leave without a mask"
-    cure = "set one seed at all sites before you build the model, and put none of your data into it"
+    cure = "set one seed at all sites before you build the model, and pool values from your data with group.average"
     if "trainable_tokens" in names:  # PEFT copies them from the embeddings; its settings are compared only later
         cure = f"give PEFT the same token indices in the same order, {cure}"
     if not is_answered:

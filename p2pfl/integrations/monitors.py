@@ -1,9 +1,10 @@
 """The parts of a trainer that decide by a metric: early stopping, a plateau scheduler, the best checkpoint."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pfl.errors import require
+from p2pfl.script.local.objects import CallbackStates
 from p2pfl.script.loop.best_round import BestObstacles
 
 __all__ = ["CallbackStates", "TrainerMonitor", "monitored_metrics"]
@@ -45,17 +46,3 @@ def monitored_metrics(
             f"allow that with metrics=[{each.metric!r}] in the callback",
         )
     return sorted({each.metric for each in monitors})
-
-
-class CallbackStates:
-    """Saves the state of a trainer's callbacks with the local state, and restores it after a restart."""
-
-    def __init__(self, read: Callable[[], dict[str, Any]], restore: Callable[[dict[str, Any]], None]) -> None:
-        self._read = read
-        self._restore = restore
-
-    def state_dict(self) -> dict[str, Any]:
-        return self._read()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._restore(state)

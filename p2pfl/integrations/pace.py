@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from copy import copy
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
+
+from p2pfl.modules.same_memory import same_memory
 
 __all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "keeping_rates"]
 
@@ -126,18 +128,19 @@ class StepPlanner:
 
 @contextmanager
 def keeping_rates(schedulers: Sequence[Any]) -> Iterator[None]:
-    """Undo a change of the learning rates in the block, unless it has moved their scheduler too.
+    """Put these schedulers and their rates back after the block, which may load a save. Then move them to the round.
 
-    An older save may lack the optimizer's scheduler. One that multiplies the present rate would then decay twice.
+    The save counts the steps of the last start, and with another batch size those are another part of the schedule.
     """
     before = [
-        (each, each.last_epoch, [copy(group["lr"]) for group in each.optimizer.param_groups])
+        (each, each.state_dict(), [deepcopy(group["lr"]) for group in each.optimizer.param_groups])
         for each in schedulers
-        if hasattr(each, "last_epoch") and hasattr(each, "optimizer")
+        if hasattr(each, "state_dict") and hasattr(getattr(each, "optimizer", None), "param_groups")
     ]
     yield
-    for scheduler, steps, rates in before:
-        if scheduler.last_epoch == steps:
-            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
-                if group["lr"] != rate:
-                    group["lr"] = rate
+    for scheduler, state, rates in before:
+        scheduler.load_state_dict(state)
+        groups = scheduler.optimizer.param_groups
+        with same_memory(groups):  # a compiled step holds a rate that is a tensor
+            for group, rate in zip(groups, rates, strict=True):
+                group["lr"] = rate

@@ -162,7 +162,10 @@ class OptimizerState:
                 group["lr"] = given["lr"] * (group["lr"] / first if first and is_scaled else 1)
         for scheduler, state, steps in sorted(schedule, key=lambda each: each[2]):  # a warm-up comes first
             if is_changed and not isinstance(scheduler, ReduceLROnPlateau):
-                step_scheduler(scheduler, 0, steps, scheduler.step)
+                last = getattr(
+                    scheduler, "total_steps", steps
+                )  # larger batches shorten a OneCycleLR, which then raises
+                step_scheduler(scheduler, 0, min(steps, last), scheduler.step)
             else:
                 scheduler.load_state_dict(scheduler.state_dict() | {key: state[key] for key in state.keys() - changed})
         self._loaded = [(each, each.state_dict(), [deepcopy(group["lr"]) for group in groups]) for each in schedulers]

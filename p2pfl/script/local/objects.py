@@ -24,7 +24,7 @@ from p2pfl.wire.arrays import is_array, is_torch
 if TYPE_CHECKING:
     from p2pfl.modules.optimizers import FoundOptimizers, LoopTensors
 
-__all__ = ["LocalObjects", "WaitingState"]
+__all__ = ["CallbackStates", "LocalObjects", "WaitingState"]
 
 
 class WaitingState(NamedTuple):
@@ -36,11 +36,31 @@ class WaitingState(NamedTuple):
     """See `FoundOptimizers.on_trial`."""
 
 
+class CallbackStates:
+    """Saves the state of a trainer's callbacks with the local state, and restores it after a restart.
+
+    It is passed in `local`, but is none of the script's objects: messages do not name it, and a save may lack it.
+    """
+
+    def __init__(self, read: Callable[[], dict[str, Any]], restore: Callable[[dict[str, Any]], None]) -> None:
+        self._read = read
+        self._restore = restore
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._read()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._restore(state)
+
+
 class LocalObjects:
     """They are saved together with the default random generators."""
 
     def __init__(self, objects: Sequence[Any]) -> None:
         """Raises ConfigError."""
+        self.callbacks = next((each for each in objects if isinstance(each, CallbackStates)), None)
+        """None unless a trainer runs the loop."""
+        objects = [each for each in objects if not isinstance(each, CallbackStates)]
         for number, each in enumerate(objects):
             require(
                 access_to(each) is not None or isinstance(each, MutableMapping | list) or is_array(each),
@@ -58,7 +78,7 @@ class LocalObjects:
         self._devices: list[str] = []
 
     def __bool__(self) -> bool:
-        return bool(self.named or self.found)
+        return bool(self.named or self.found or (self.callbacks and self.callbacks.state_dict()))
 
     def __str__(self) -> str:
         return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])
@@ -132,6 +152,8 @@ class LocalObjects:
         objects = [packer.pack(each, f"local[{number}]") for number, each in enumerate(self._objects)]
         generators = {name: packer.pack(each, name) for name, each in self.generators().items()}
         facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
+        if self.callbacks is not None:
+            facts["callbacks"] = packer.pack(self.callbacks, "the state of the trainer's callbacks")
         return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer), "held": self._held()})
 
     def _held(self) -> list[str]:
@@ -182,6 +204,8 @@ class LocalObjects:
                     f"it within the loop, in param_groups, or {cure}"
                 )
         self._load_found(about["found"], unpacker, cure)
+        if self.callbacks is not None and "callbacks" in about:
+            _load(unpacker, about["callbacks"], "a callback of the trainer", cure, self.callbacks)
         saved = about["generators"]
         moved = {new: saved[old] for old, new in moves.items() if old in saved}
         for name, generator in self.generators().items():

@@ -186,7 +186,8 @@ class LocalState:
 
         if waiting is not None:
             waiting.load(SimpleNamespace(state_dict=dict, load_state_dict=load, param_groups=state.param_groups))
-        state.undo_catching_up(self._pace)
+        if self._objects.callbacks is None:  # a trainer's schedule is set from the round, however far that moves it
+            state.undo_catching_up(self._pace)
         return waiting is not None
 
     def _was_kept(self, state: OptimizerState, *, is_on_trial: bool) -> bool:

@@ -22,6 +22,8 @@ class ContinuedEpochs:
 
     def __init__(self, trainer: Any, *, is_moved: bool) -> None:
         """`is_moved`: whether the step is beyond the checkpoint, whose random generators are then out of date."""
+        self.ignored_keys: list[str] | None = None
+        """The `ignore_keys_for_eval` of `Trainer.train`, which callbacks are not told."""
         self._trainer = trainer
         self._run_epoch = trainer._run_epoch
         self._accumulation: int = trainer.args.gradient_accumulation_steps
@@ -29,6 +31,7 @@ class ContinuedEpochs:
         self._skipped_epochs: int | None = None
 
     def __call__(self, *, epoch: int, **given: Any) -> Any:
+        self.ignored_keys = given.get("ignore_keys_for_eval")
         if self._skipped_epochs is not None:
             return self._run_epoch(**given | {"epoch": epoch + self._skipped_epochs, "resume_from_checkpoint": None})
         loader = given["train_dataloader"]

@@ -28,7 +28,8 @@ def train_transformers(folder: Path, every_steps: int | None, **arguments: Any) 
 
     usual = {"per_device_train_batch_size": 8, "use_cpu": True, "report_to": "none", "dataloader_pin_memory": False}
     given = TrainingArguments(str(folder / "kept"), disable_tqdm=True, learning_rate=0.01, **usual, **arguments)
-    callback = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM)
+    metrics = ["eval_loss"] if given.load_best_model_at_end else []  # a lone site has no masks
+    callback = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM, metrics=metrics)
     trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=[callback])
     trainer.train()
     return trainer, stored_bias(folder)
@@ -56,7 +57,7 @@ def test_the_trainer_saves_only_after_exchanges(
     trainer, final = train_transformers(tmp_path, every_steps, **arguments)
     assert sorted(each.name for each in (tmp_path / "kept").iterdir()) == [f"checkpoint-{step}" for step in saved]
     assert torch.equal(trainer.model.net[1].bias, final)
-    for step in saved[-1:]:
+    for step in [trainer.state.best_global_step] if arguments is BEST else saved[-1:]:
         assert torch.equal(load_file(tmp_path / f"kept/checkpoint-{step}/model.safetensors")["net.1.bias"], final)
     if arguments is BEST:
         assert [row["step"] for row in trainer.state.log_history if "eval_loss" in row] == saved
@@ -138,7 +139,7 @@ def train_lightning(
 
 
 @pytest.mark.costly
-def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_best(tmp_path: Path) -> None:
+def test_a_trainer_that_stops_early_ends_with_its_best_and_saves_its_last(tmp_path: Path) -> None:
     from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import FederatedCallback
@@ -148,12 +149,15 @@ def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_bes
         per_device_train_batch_size=8, eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True,
         metric_for_best_model="loss", greater_is_better=True, learning_rate=0.001,
     )  # fmt: skip
-    callbacks = [FederatedCallback(lone_group(tmp_path), momentum=MOMENTUM), EarlyStoppingCallback(1, 100.0)]
+    federated = FederatedCallback(lone_group(tmp_path), momentum=MOMENTUM, metrics=["eval_loss"])
+    callbacks = [federated, EarlyStoppingCallback(1, 100.0)]
     trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=callbacks)
     trainer.train()
     assert (trainer.state.best_global_step, trainer.state.global_step) == (3, 6)
     last = load_file(tmp_path / "kept/checkpoint-6/model.safetensors")["net.1.bias"]
-    assert torch.equal(trainer.model.net[1].bias, last)
+    best = load_file(tmp_path / "kept/checkpoint-3/model.safetensors")["net.1.bias"]
+    assert torch.equal(trainer.model.net[1].bias, best)
+    assert not torch.equal(last, best)
 
 
 @pytest.mark.costly

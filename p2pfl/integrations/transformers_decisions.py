@@ -146,6 +146,10 @@ class TrainerDecisions:
         state = self._trainer.state
         return state.global_step not in (self._saved_step, state.best_global_step)
 
+    def has_lost_patience(self) -> bool:
+        stoppers = _stoppers(self._trainer)
+        return any(each.early_stopping_patience_counter >= each.early_stopping_patience for each in stoppers)
+
     def _note_round(self) -> None:
         number = self._exchange.number
         assert number is not None, "only a round has scores"

@@ -18,12 +18,9 @@ class StopSignals:
     """Notes the signals that the script or `enable_jit_checkpoint` handles, and passes them on."""
 
     def __init__(self) -> None:
-        self._received: int | None = None
+        self.exit_code: int | None = None
+        """That of a process which the last signal has ended; None if none has come."""
         self._handlers: dict[int, tuple[Any, Any]] = {}  # by signal: ours, and the one that it calls
-
-    @property
-    def has_received(self) -> bool:
-        return self._received is not None
 
     def watch(self) -> None:
         """It may be called again, for handlers that were set since."""
@@ -42,11 +39,6 @@ class StopSignals:
                 signal.signal(number, handler)
         self._handlers = {}
 
-    def exit_if_stopping(self, control: Any) -> None:
-        """Raise SystemExit if a signal stops the trainer. After a return from `train`, the run would count as left."""
-        if self._received is not None and control.should_training_stop:
-            raise SystemExit(_EXIT_BY_SIGNAL + self._received)
-
     def _note(self, handler: Callable[[int, Any], object], number: int, frame: Any) -> None:
-        self._received = number
+        self.exit_code = _EXIT_BY_SIGNAL + number
         handler(number, frame)

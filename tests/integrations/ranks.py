@@ -26,7 +26,7 @@ from transformers.distributed import DistributedConfig
 
 from p2pfl import Group
 from p2pfl.integrations import lightning, transformers
-from tests.integrations import test_data
+from tests.integrations import deciding, deciding_transformers, test_data
 
 ROUNDS = 3
 EXAMPLES = 8
@@ -99,6 +99,18 @@ def check_restarts(folder: Path) -> None:
         assert train(job, test_data.from_round(job, 4), folder, **options) == whole[8:], (train, data)
 
 
+def check_early_stopping(folder: Path, port: str) -> None:
+    """A lone site, whose second round is its best. Both ranks stop after the fourth."""
+    address = f"127.0.0.1:{port}"
+    group = Group(peers=address, listen=address, masked=False, folder=folder / "state")
+    start = deciding.Start(deciding.Script(stops_early=True, keeps_best=True), 1, folder, batch=1)
+    callback = transformers.FederatedCallback(group, metrics=["eval_loss"])
+    trainer = deciding_transformers.trainer_of(start, callback, ddp_backend="gloo")
+    trainer.train()
+    assert (trainer.state.best_global_step, trainer.state.global_step) == (8, 16)
+    assert abs(trainer.model.level.item() - (1 - (1 - 2 * deciding.RATE) ** 8)) < 1e-5
+
+
 def hosts_of(ports: list[Any], way: str) -> list[str]:
     at = 2 * WAYS.index(way)
     return [f"127.0.0.1:{port}" for port in ports[at : at + 2]]
@@ -117,6 +129,7 @@ def main(folder: Path, ports: list[str]) -> None:
             final[name] = weight.full_tensor() if isinstance(weight, DTensor) else weight
         save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
     check_restarts(folder / "restarts")
+    check_early_stopping(folder / "stopping", ports[-1])
     dist.barrier()
     dist.destroy_process_group()
 

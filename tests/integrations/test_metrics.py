@@ -103,11 +103,12 @@ class RecordingGroup(ScriptedGroup):
         self.pooled: list[tuple[dict[str, float], float]] = []
         self._error = error
 
-    def average(self, tree: Any, weight: float = 1, *, name: str = "") -> int:
+    def average(self, tree: Any, weight: float = 1, *, name: str = "") -> Any:
         if not name:  # the call that agrees on the rounds has one
             self.pooled.append((tree, weight))
             if self._error:
                 raise self._error
+            return tree
         return super().average(tree, weight, name=name)
 
 
@@ -144,8 +145,8 @@ def test_a_pooled_metric_is_that_of_all_examples_together(train: Any, topology: 
 
 @pytest.mark.costly
 @both
-def test_the_local_state_is_saved_before_the_evaluation(train: Any, tmp_path: Path) -> None:
-    """A site that is killed during it would otherwise resume with the optimizer of the round before."""
+def test_the_local_state_is_saved_after_the_evaluation(train: Any, tmp_path: Path) -> None:
+    """So it has what the trainer decides by that. A site that is killed in between runs the round again."""
     net = nn.Linear(1, 1)
     saves = []
 
@@ -156,7 +157,8 @@ def test_the_local_state_is_saved_before_the_evaluation(train: Any, tmp_path: Pa
     net.register_forward_hook(count_saves)
     group = test_rounds.alone(tmp_path)()
     train(net, group, tmp_path, metrics=["eval_loss"], local=[{"step": 0}])
-    assert saves[0] == 1
+    assert saves[0] == 0
+    assert saves[-1] > 0
 
 
 @pytest.mark.costly

@@ -25,7 +25,7 @@ async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: 
     from tests.integrations.ranks import EXAMPLES, ROUNDS, WAYS, hosts_of, language_model, save_base
 
     save_base(tmp_path)
-    ports = [str(free_port()) for _ in range(2 * len(WAYS))]
+    ports = [str(free_port()) for _ in range(2 * len(WAYS) + 1)]
     job = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0", "TORCHELASTIC_RUN_ID": "test"}
     job |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GLOO_SOCKET_IFNAME": "lo"}
     models = {way: language_model(tmp_path) for way in WAYS}

@@ -2,13 +2,14 @@
 
 import logging
 import shutil
+import signal
 
 import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations import exchange
 from tests.integrations import test_rounds
-from tests.integrations.deciding import ROUNDS, Script, Start
+from tests.integrations.deciding import HELD_OUT, RATE, ROUNDS, Script, Start
 from tests.integrations.test_rounds import ScriptedGroup, alone
 
 pytestmark = [*test_rounds.pytestmark, pytest.mark.costly]
@@ -58,6 +59,44 @@ def test_a_restart_from_a_checkpoint_and_one_after_the_end_keep_the_best(tmp_pat
     assert outcome(late)[:2] == whole[:2]
     assert [each.name for each in (tmp_path / "out").iterdir()] == ["checkpoint-8"]
     assert late.state.best_model_checkpoint == str(tmp_path / "out/checkpoint-8")
+
+
+@pytest.mark.parametrize("resumes", [False, True], ids=["anew", "from its checkpoint"])
+@pytest.mark.parametrize("number", [0, 1])
+def test_an_error_between_the_mean_and_the_save_costs_no_decision(number, resumes, tmp_path):
+    group = alone(tmp_path)
+    with pytest.raises(OSError, match="gone"):
+        trainer_of(tmp_path, group(), fails_at=(number, "scored")).train()
+    restarted = trainer_of(tmp_path, group())
+    level, score, _ = outcome(restarted, resumes)
+    best = 1 - (1 - 2 * RATE) ** 8
+    assert (level, score) == pytest.approx((best, (best - HELD_OUT[SITE]) ** 2), abs=1e-5)
+    assert restarted.state.best_model_checkpoint is not None
+
+
+def test_a_signal_that_the_script_only_notes_leaves_early_stopping_a_decision(tmp_path):
+    trainer = trainer_of(tmp_path, alone(tmp_path)())
+    trainer.model.register_forward_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
+    noted = []
+    former = signal.signal(signal.SIGTERM, own := lambda number, _: noted.append(number))
+    try:
+        assert outcome(trainer)[2] == 16
+        assert signal.getsignal(signal.SIGTERM) is own
+    finally:
+        signal.signal(signal.SIGTERM, former)
+    assert noted
+
+
+def test_a_site_that_has_missed_a_round_begins_its_patience_anew(tmp_path):
+    """For all that it knows, that round was the best."""
+
+    class Worsening(ScriptedGroup):
+        def average(self, tree, weight=1, *, name=""):
+            return {"eval_loss": len(self.weights)}
+
+    group = Worsening(0, 1, 3, 4, 5, count=ROUNDS)
+    trainer_of(tmp_path, group, Script(stops_early=True)).train()
+    assert len(group.weights) == 4
 
 
 def test_each_round_has_one_evaluation(tmp_path):

@@ -61,8 +61,7 @@ def test_a_restart_from_a_checkpoint_and_one_after_the_end_keep_the_best(tmp_pat
     assert late.state.best_model_checkpoint == str(tmp_path / "out/checkpoint-8")
 
 
-@pytest.mark.parametrize("resumes", [False, True], ids=["anew", "from its checkpoint"])
-@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.parametrize(("number", "resumes"), [(0, False), (1, False), (1, True)])
 def test_an_error_between_the_mean_and_the_save_costs_no_decision(number, resumes, tmp_path):
     group = alone(tmp_path)
     with pytest.raises(OSError, match="gone"):
@@ -72,6 +71,15 @@ def test_an_error_between_the_mean_and_the_save_costs_no_decision(number, resume
     best = 1 - (1 - 2 * RATE) ** 8
     assert (level, score) == pytest.approx((best, (best - HELD_OUT[SITE]) ** 2), abs=1e-5)
     assert restarted.state.best_model_checkpoint is not None
+
+
+def test_a_checkpoint_of_the_replayed_round_still_gives_the_model_of_the_best_score(tmp_path):
+    """The trainer has counted that round's steps already, so the later rounds are shorter."""
+    group = alone(tmp_path)
+    with pytest.raises(OSError, match="gone"):
+        trainer_of(tmp_path, group(), fails_at=(0, "scored")).train()
+    level, score, _ = outcome(trainer_of(tmp_path, group()), resumes=True)
+    assert score == pytest.approx((level - HELD_OUT[SITE]) ** 2, abs=1e-6)
 
 
 def test_a_signal_that_the_script_only_notes_leaves_early_stopping_a_decision(tmp_path):
@@ -94,9 +102,12 @@ def test_a_site_that_has_missed_a_round_begins_its_patience_anew(tmp_path):
         def average(self, tree, weight=1, *, name=""):
             return {"eval_loss": len(self.weights)}
 
+        def finish(self):
+            self.rounds_at_finish = len(self.weights)
+
     group = Worsening(0, 1, 3, 4, 5, count=ROUNDS)
     trainer_of(tmp_path, group, Script(stops_early=True)).train()
-    assert len(group.weights) == 4
+    assert group.rounds_at_finish == 4
 
 
 def test_each_round_has_one_evaluation(tmp_path):

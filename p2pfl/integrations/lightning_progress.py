@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
 from types import ModuleType
@@ -14,8 +16,8 @@ if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
 __all__ = [
-    "advance", "epoch_steps", "epochs_at", "finetunings", "library_of", "move_schedules", "set_counts", "skip_epochs",
-    "skip_steps", "stepped_schedules",
+    "advance", "call_after_advance", "epoch_steps", "epochs_at", "finetunings", "library_of", "move_schedules",
+    "replace_attribute", "set_counts", "skip_epochs", "skip_steps", "stepped_schedules",
 ]  # fmt: skip
 
 
@@ -23,6 +25,26 @@ def library_of(trainer: Trainer) -> ModuleType:
     """The one of Lightning's two packages that the trainer is from."""
     is_standalone = any(each.__module__.startswith("pytorch_lightning.") for each in type(trainer).__mro__)
     return import_module("pytorch_lightning" if is_standalone else "lightning.pytorch")
+
+
+def replace_attribute(owner: object, name: str, value: object, undo: ExitStack) -> None:
+    """Replace a field or a method of one object, until `undo` closes."""
+    if name in vars(owner):
+        undo.callback(setattr, owner, name, getattr(owner, name))
+    else:
+        undo.callback(delattr, owner, name)
+    setattr(owner, name, value)
+
+
+def call_after_advance(loop: Any, action: Callable[[], None], undo: ExitStack) -> None:
+    """Call `action` after each batch or epoch of a loop. Lightning has no hook that comes after all others."""
+    end_advance = loop.on_advance_end
+
+    def end_and_act(*arguments: object) -> None:
+        end_advance(*arguments)
+        action()
+
+    replace_attribute(loop, "on_advance_end", end_and_act, undo)
 
 
 def finetunings(trainer: Any) -> list[Any]:

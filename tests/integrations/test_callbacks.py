@@ -205,9 +205,10 @@ def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: P
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     module, loader = Module(), DataLoader(torch.ones(8, 64) / 8, batch_size=4)
-    kept = ModelCheckpoint(tmp_path / "kept", monitor="score", save_top_k=-1)
+    kept = ModelCheckpoint(tmp_path / "kept", monitor="score", mode="max", save_top_k=-1)
     with lone_group(tmp_path) as group:
-        callbacks = [FederatedCallback(group, momentum=0.5, metrics="loss"), kept, *[WeightAveraging()] * averaging]
+        federated = FederatedCallback(group, momentum=0.5, metrics=["loss", "score"])
+        callbacks = [federated, kept, *[WeightAveraging()] * averaging]
         trainer = Trainer(
             accelerator="cpu", max_epochs=3, logger=False, enable_progress_bar=False, enable_model_summary=False,
             callbacks=callbacks,

@@ -81,7 +81,6 @@ def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str
         pytest.param(None, {"every_n_train_steps": 3}, {}, ["epoch=2-step=9"], id="saved before the exchange"),
         pytest.param(None, {"every_n_train_steps": 2, "save_last": True}, {}, ["epoch=2-step=9", "last"], id="steps"),
         pytest.param(None, {}, {"check_val_every_n_epoch": 2}, ["epoch=2-step=9"], id="rare validations"),
-        pytest.param(None, {"monitor": "age", "save_last": True}, {}, ["last"], id="the first epoch is the best"),
         pytest.param(2, {}, {}, ["epoch=2-step=9"], id="rounds of two steps"),
         pytest.param(4, {}, {"max_steps": 9}, ["epoch=2-step=9"], id="the last round is short"),
     ],
@@ -91,9 +90,18 @@ def test_lightning_s_last_checkpoint_has_the_final_model(
 ) -> None:
     final = train_lightning(tmp_path, every_steps, checkpoint, arguments)
     kept = {each.stem: each for each in (tmp_path / "kept").iterdir()}
-    assert kept.keys() == {*files, *["epoch=0-step=3"] * ("monitor" in checkpoint)}
+    assert kept.keys() == set(files)
     for name in files:
         assert torch.equal(torch.load(kept[name])["state_dict"]["net.1.bias"], final)  # noqa: TID251 - our own file
+
+
+@pytest.mark.costly
+def test_lightning_s_best_checkpoint_is_the_result_of_the_run(tmp_path: Path) -> None:
+    result = train_lightning(tmp_path, None, {"monitor": "age", "save_last": True}, {}, metrics="age")
+    kept = {each.stem: torch.load(each) for each in (tmp_path / "kept").iterdir()}  # noqa: TID251 - our own files
+    assert {name: each["global_step"] for name, each in kept.items()} == {"epoch=0-step=3": 3, "last": 9}
+    assert torch.equal(kept["epoch=0-step=3"]["state_dict"]["net.1.bias"], result)
+    assert not torch.equal(kept["last"]["state_dict"]["net.1.bias"], result)
 
 
 @pytest.mark.costly
@@ -101,14 +109,15 @@ def test_lightning_s_last_checkpoint_has_the_final_model(
 def test_lightning_warns_once_if_own_weights_can_be_the_best(
     interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    train_lightning(tmp_path, None, {"monitor": "age"}, {"val_check_interval": interval})
+    """With overlap, no round has a pooled score, so a checkpoint goes by the trainer's own validations."""
+    train_lightning(tmp_path, None, {"monitor": "age"}, {"val_check_interval": interval}, overlap=True)
     assert caplog.text.count("set val_check_interval") == warnings
 
 
 def train_lightning(
-    folder: Path, every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any]
+    folder: Path, every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any], **options: Any
 ) -> Tensor:
-    """Three epochs of three steps. Returns the final bias of the group."""
+    """Three epochs of three steps. Returns the bias of the run's result."""
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -129,7 +138,7 @@ def train_lightning(
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     loader = DataLoader(torch.ones(12, 64) / 8, batch_size=4)
-    federated = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM)
+    federated = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM, **options)
     trainer = Trainer(
         accelerator="cpu", max_epochs=3, logger=False, enable_progress_bar=False, enable_model_summary=False,
         callbacks=[federated, ModelCheckpoint(folder / "kept", **checkpoint)], **arguments,

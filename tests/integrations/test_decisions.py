@@ -16,8 +16,10 @@ from tests.integrations import test_callbacks
 from tests.integrations.deciding import KILL_SECOND, VICTIM, Script, Start, fedavg
 
 pytestmark = [each for each in test_callbacks.pytestmark if each.name != "sockets"]
+pytestmark.append(pytest.mark.filterwarnings("ignore:Checkpoint directory"))  # Lightning says so at each restart
 
-TRAINERS = ["transformers"]  # each has a module deciding_NAME with `train(start, group)`, which returns an `Ending`
+# Each has a module deciding_NAME with `train(start, group)`, which returns an `Ending`.
+TRAINERS = ["transformers", "lightning"]
 TOPOLOGIES = {"peers": {}, "star": {"topology.family": "star"}}
 SCRIPTS = {
     "early stopping": Script(stops_early=True, keeps_best=True),

@@ -132,7 +132,7 @@ def test_an_unnamed_metric_has_no_curve_and_costs_no_further_validation(tmp_path
             return module.validations, {each["name"] for each in group.history}
 
     results = p2pfl.simulate(site, nodes=3, train_seconds=0.01, folder=tmp_path).results
-    assert [results[index] for index in range(3)] == [(4, {"loss"})] * 3
+    assert [results[index] for index in range(3)] == [(4, {"loss", "round.average"})] * 3
     assert {each["name"] for each in p2pfl.load_run(tmp_path).history} == {"loss"}
 
 
@@ -156,7 +156,7 @@ def test_the_run_has_the_best_round_while_the_module_goes_on_from_the_last(tmp_p
 
     for _ in range(2):  # the second start only loads the finished run
         assert start() == [level_after(3), level_after(6)]
-        assert p2pfl.load_run(tmp_path / "state").weights["level"].item() == level_after(4)
+        assert p2pfl.load_run(tmp_path / "state")["level"].item() == level_after(4)
 
 
 def test_a_site_without_validation_rows_is_told_before_it_trains(tmp_path):

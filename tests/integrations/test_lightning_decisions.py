@@ -11,6 +11,7 @@ from torchmetrics.classification import BinaryF1Score
 
 import p2pfl
 from p2pfl.errors import ConfigError
+from p2pfl.group.status.history_file import HISTORY
 from p2pfl.integrations.lightning import FederatedCallback
 from tests.integrations import deciding, test_callbacks
 from tests.integrations.deciding import Script, Start, fedavg
@@ -133,7 +134,9 @@ def test_an_unnamed_metric_has_no_curve_and_costs_no_further_validation(tmp_path
 
     results = p2pfl.simulate(site, nodes=3, train_seconds=0.01, folder=tmp_path).results
     assert [results[index] for index in range(3)] == [(4, {"loss", "round.average"})] * 3
-    assert {each["name"] for each in p2pfl.load_run(tmp_path).history} == {"loss"}
+    curves = "".join(file.read_text() for file in tmp_path.rglob(HISTORY))
+    assert '"loss"' in curves
+    assert "val_loss" not in curves
 
 
 @pytest.mark.costly

@@ -67,7 +67,7 @@ def test_a_logged_f1_is_that_of_all_rows():
         return [stopper.best_score.item(), *(each["value"] for each in group.history if each["name"] == "val_f1")]
 
     whole = f1_score(np.concatenate(labels), np.concatenate(guesses))
-    assert abs(np.mean(list(map(f1_score, labels, guesses))) - whole) > 0.03
+    assert abs(np.mean(list(map(f1_score, labels, guesses, strict=True))) - whole) > 0.03
     assert on_three_sites(script) == [pytest.approx([whole] * 3)] * 3
 
 

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule
 from lightning.pytorch import Trainer as LightningTrainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import save_file
@@ -21,12 +21,14 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
+from torchmetrics.classification import BinaryF1Score
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.distributed import DistributedConfig
 
-from p2pfl import Group
+from p2pfl import Group, load_run
 from p2pfl.integrations import lightning, transformers
-from tests.integrations import deciding, deciding_transformers, test_data
+from tests.integrations import deciding, deciding_lightning, deciding_transformers, test_data
+from tests.integrations.deciding import RATE, Script
 
 ROUNDS = 3
 EXAMPLES = 8
@@ -111,6 +113,30 @@ def check_early_stopping(folder: Path, port: str) -> None:
     assert abs(trainer.model.level.item() - (1 - (1 - 2 * deciding.RATE) ** 8)) < 1e-5
 
 
+def check_lightning_decisions(folder: Path, port: str) -> None:
+    """The ranks' rows give an F1 of 1 and of 0, and one of 0.8 together. It never improves, so round 1 is the best."""
+
+    class Module(deciding_lightning.Level):
+        def __init__(self) -> None:
+            super().__init__(Script())
+            self.f1 = BinaryF1Score()
+
+        def validation_step(self, batch: Tensor) -> None:
+            self.f1.update(batch[:, 0], batch[:, 1])
+            self.log("val_f1", self.f1)
+
+    module = Module()
+    best = ModelCheckpoint(folder / "kept", monitor="val_f1", mode="max")
+    group = Group(peers=f"127.0.0.1:{port}", listen=f"127.0.0.1:{port}", masked=False, folder=folder / "state")
+    callbacks = [lightning.FederatedCallback(group, metrics="val_f1"), best, EarlyStopping("val_f1", 0, 2, mode="max")]
+    trainer = LightningTrainer(devices=2, strategy="ddp", max_epochs=9, callbacks=callbacks, **deciding_lightning.QUIET)
+    trainer.fit(module, DataLoader(torch.ones(2)), DataLoader(torch.tensor([[1, 1], [1, 0], [1, 1], [0, 0]])))
+    assert abs(best.best_model_score - 0.8) < 1e-6
+    assert abs(module.level - (1 - (1 - 2 * RATE) ** 3)) < 1e-6
+    if dist.get_rank() == 0:
+        assert load_run(folder / "state")["level"].item() == deciding_lightning.level_in(best.best_model_path)
+
+
 def hosts_of(ports: list[Any], way: str) -> list[str]:
     at = 2 * WAYS.index(way)
     return [f"127.0.0.1:{port}" for port in ports[at : at + 2]]
@@ -130,6 +156,7 @@ def main(folder: Path, ports: list[str]) -> None:
         save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
     check_restarts(folder / "restarts")
     check_early_stopping(folder / "stopping", ports[-1])
+    check_lightning_decisions(folder / "decisions", ports[0])
     dist.barrier()
     dist.destroy_process_group()
 

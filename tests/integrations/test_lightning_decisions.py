@@ -167,3 +167,23 @@ def test_a_site_without_validation_rows_is_told_before_it_trains(tmp_path):
     with pytest.raises(ConfigError, match="no validation rows"), alone(tmp_path)() as group:
         fit(group, module, EarlyStopping("val_loss"), metrics="val_loss", limit_val_batches=0)
     assert module.trainer.global_step == 0
+
+
+@pytest.mark.costly
+def test_a_restart_remembers_the_best_checkpoint_in_the_folder_of_its_last_start(tmp_path):
+    """By default, Lightning's logger gives each start a new folder."""
+    group = alone(tmp_path)
+
+    def fail(trainer, _):
+        if trainer.current_epoch == 2:
+            raise OSError("the power is gone")
+
+    def start(version, *callbacks):
+        best = ModelCheckpoint(tmp_path / version, monitor="val_loss")
+        with group() as entered:
+            trainer = fit(entered, Level(Script()), best, EarlyStopping("val_loss"), *callbacks, metrics="val_loss")
+        return best.best_model_path, trainer.current_epoch
+
+    with pytest.raises(OSError, match="gone"):
+        start("first", LambdaCallback(on_train_epoch_start=fail))
+    assert start("second") == (str(tmp_path / "first/epoch=0-step=2.ckpt"), 4)

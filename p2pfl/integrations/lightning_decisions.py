@@ -36,6 +36,7 @@ class Decisions:
         self._stateful = [each for each in callbacks if self._is_restored(each)]
         self._best: float | None = None  # of this fit, while a checkpoint also remembers earlier ones
         self._decides = False
+        self._next_round = 0  # the one after the last that the monitors have seen
 
     @property
     def monitors(self) -> list[TrainerMonitor]:
@@ -73,10 +74,14 @@ class Decisions:
             if checkpoint.save_last and not checkpoint.file_exists(last, self._trainer):
                 checkpoint.last_model_path = checkpoint.last_model_path or last
 
-    def decide(self, scores: Mapping[str, float], keep: Callable[[], None]) -> None:
+    def decide(self, round: int, scores: Mapping[str, float], keep: Callable[[], None]) -> None:
         """Show a round's pooled scores to the monitors. Calls `keep` if the first checkpoint has had no better one."""
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop
+        if round > self._next_round:  # a missed round may have been better, and this site must not stop the others
+            for stopper in self._stoppers:
+                stopper.wait_count = 0
+        self._next_round = round + 1
         pooled = {name: torch.tensor(score, device=trainer.strategy.root_device) for name, score in scores.items()}
         trainer.callback_metrics.update(pooled)
         with ExitStack() as undo:
@@ -130,11 +135,13 @@ class Decisions:
         return {
             "callbacks": {each.state_key: each.state_dict() for each in self._stateful},
             "best": self._best,
+            "next_round": self._next_round,
             "waits_to_stop": bool(trainer.should_stop) and not is_stopping(trainer),  # for min_epochs
         }
 
     def _restore(self, saved: dict[str, Any]) -> None:
         self._best = saved["best"]
+        self._next_round = saved["next_round"]
         self._trainer.should_stop = saved["waits_to_stop"]
         for callback in self._stateful:
             state = saved["callbacks"].get(callback.state_key)

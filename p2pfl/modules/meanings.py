@@ -139,7 +139,7 @@ def _scalings(module: nn.Module) -> list[str]:
 
 def _shared_configs(module: nn.Module, personal: set[int]) -> list[Any]:
     """The configurations of PEFT's adapters, except of those that stay at the site. `personal`: ids of tensors."""
-    configs = {}
+    configs: dict[int, tuple[str, Any]] = {}
     for layer in module.modules():
         held = vars(layer).get("peft_config") or vars(layer).get("_peft_config")  # the latter is that of prompts
         if isinstance(held, Mapping):

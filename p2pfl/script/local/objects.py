@@ -261,7 +261,7 @@ def _load(unpacker: Unpacker, packed: Any, name: str, cure: str, target: Any) ->
 
 def _is_layer(personal: Any) -> bool:
     if is_array(personal):
-        return bool(personal.ndim or getattr(personal, "requires_grad", False))
+        return bool(personal.shape or getattr(personal, "requires_grad", False))
     return is_nnx(personal) or next(personal.parameters(), None) is not None
 
 

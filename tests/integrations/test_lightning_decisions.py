@@ -16,7 +16,7 @@ from p2pfl.integrations.lightning import FederatedCallback
 from tests.integrations import deciding, test_callbacks
 from tests.integrations.deciding import Script, Start, fedavg
 from tests.integrations.deciding_lightning import QUIET, Level, loaders
-from tests.integrations.test_rounds import alone
+from tests.integrations.test_rounds import ScriptedGroup, alone
 
 pytestmark = [*test_callbacks.pytestmark, pytest.mark.filterwarnings("ignore:Checkpoint directory")]
 
@@ -187,3 +187,19 @@ def test_a_restart_remembers_the_best_checkpoint_in_the_folder_of_its_last_start
     with pytest.raises(OSError, match="gone"):
         start("first", LambdaCallback(on_train_epoch_start=fail))
     assert start("second") == (str(tmp_path / "first/epoch=0-step=2.ckpt"), 4)
+
+
+@pytest.mark.costly
+def test_a_site_that_has_missed_a_round_begins_its_patience_anew():
+    class Worsening(ScriptedGroup):
+        index = 0
+
+        def average(self, tree, weight=1, *, name=""):
+            return {"val_loss": len(self.weights)}
+
+        def finish(self):
+            self.rounds_at_finish = len(self.weights)
+
+    group = Worsening(0, 1, 3, 4, 5, count=deciding.ROUNDS)
+    fit(group, Level(Script()), EarlyStopping("val_loss", patience=2), metrics="val_loss")
+    assert group.rounds_at_finish == 4

@@ -64,6 +64,8 @@ class ScriptFacts:
     """The names that nodes have given themselves, by seat, as the hub has told them. All differ."""
     lacks_final_model: bool = False
     """Whether the run has ended without this site, and has left it only its own last model."""
+    has_promises: bool = False
+    """Whether this site has written sums.json, so that the loss of that file does not pass for a new run."""
 
     @property
     def has_no_count(self) -> bool:

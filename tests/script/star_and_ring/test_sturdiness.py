@@ -1,6 +1,7 @@
 """Damaged files and large models in every topology."""
 
 import asyncio
+import json
 import shutil
 
 import numpy as np
@@ -140,19 +141,20 @@ def test_a_server_resumes_without_all_side_files_and_names_them(stopped_runs, tm
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    ("host", "pattern", "named"),
+    ("host", "pattern", "named", "harm"),
     [
-        (SERVER, "kept-first-*", "kept-first-weights.safetensors"),
-        (SERVER, "kept-founders.*", "kept-founders.safetensors"),
-        (1, "kept-founders.*", "kept-founders.safetensors"),
-        (1, "sums.json", "sums.json"),
-        (1, "script*.json", "script-copy.json"),
+        (SERVER, "kept-first-*", "kept-first-weights.safetensors", "cut"),
+        (SERVER, "kept-founders.*", "kept-founders.safetensors", "cut"),
+        (1, "kept-founders.*", "kept-founders.safetensors", "cut"),
+        (1, "sums.json", "sums.json", "cut"),
+        (1, "sums.json", "sums.json", "delete"),
+        (1, "script*.json", "script-copy.json", "cut"),
     ],
 )
-def test_a_stop_names_its_file_and_a_backup_cures_it(host, pattern, named, stopped_runs, tmp_path):
+def test_a_stop_names_its_file_and_a_backup_cures_it(host, pattern, named, harm, stopped_runs, tmp_path):
     run = stopped_runs("star", tmp_path / "run")
     backup = {path: path.read_bytes() for path in run.folder.glob(f"{host}/**/{pattern}")}
-    damage([*backup], "cut")
+    damage([*backup], harm)
     with pytest.raises(JournalError, match=rf"{run.folder}/{host}/.*{named}.*backup"):
         run_virtual(run.results(training()))
     for path, content in backup.items():
@@ -160,6 +162,17 @@ def test_a_stop_names_its_file_and_a_backup_cures_it(host, pattern, named, stopp
     again = Run("star", run.folder)
     again.identities = run.identities
     assert run_virtual(again.results(training())) == TRAINED
+
+
+@pytest.mark.costly
+def test_a_site_whose_facts_say_nothing_of_promises_goes_on_without_their_file(stopped_runs, tmp_path):
+    run = stopped_runs("star", tmp_path / "run")
+    for path in run.folder.glob("1/**/script*.json"):
+        facts = json.loads(path.read_text())
+        assert facts.pop("has_promises")
+        path.write_text(json.dumps(facts))
+    damage([*run.folder.glob("1/**/sums.json")], "delete")
+    assert run_virtual(run.results(training())) == TRAINED
 
 
 @pytest.mark.costly

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from typing import Protocol
 
 import msgspec
 
@@ -13,8 +14,9 @@ from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.sums.stance import ListObjection, SiteStance
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
-__all__ = ["AbsenceRule", "StoredConsents", "stored_consents", "stored_stance"]
+__all__ = ["AbsenceRule", "RelatedRuns", "StoredConsents", "stored_consents", "stored_stance"]
 
 _MOST_CONSENTS = 20_000  # of others than founders, since any peer can make keys; 4 MB, and more sites than a run has
 
@@ -53,6 +55,19 @@ def stored_stance(journal: Journal) -> SiteStance:
     return SiteStance(founders, steady, left_out)
 
 
+class RelatedRuns(Protocol):
+    """A site's other runs on the same data, whose sums can be subtracted from those of this run."""
+
+    sites: frozenset[str]
+    """All sites of this run. A sum of them all has been allowed already."""
+
+    def entering(self, members: frozenset[str]) -> AbstractContextManager[frozenset[str]]:
+        """Give the sites that were in all sums, and record the list unless the block raises. Raises JournalError.
+
+        A list that needs no further check gets `sites`.
+        """
+
+
 class AbsenceRule:
     """Decides whether a site adds to a list of members, and remembers the lists that it has entered."""
 
@@ -71,6 +86,7 @@ class AbsenceRule:
         self.stance = replace(SiteStance() if journal is None else stored_stance(journal), is_strict=is_strict)
         self._saved = self.stance
         self.consents = StoredConsents() if journal is None else stored_consents(journal)
+        self.related: RelatedRuns | None = None
         self.version = 0
         """Rises with each new consent and each change of the stance."""
         # A stored consent is signed anew, since a group's run has another id after the loss of its majority.
@@ -113,9 +129,20 @@ class AbsenceRule:
         """Check a list and store it, before anything is shared with its members. Raises AggregationAborted."""
         self.check(members)
         try:
+            self._enter_beside_related(frozenset(members))
             await self.note_list(members)
         except JournalError as error:
             raise AggregationAborted("the node sends nothing, because it cannot save a record of it") from error
+
+    def _enter_beside_related(self, members: frozenset[str]) -> None:
+        """Two runs that each lose another site can show this one, as two such sums of one run would."""
+        if self.related is None:
+            return
+        with self.related.entering(members) as steady:
+            if len(steady & members) < FEWEST_MASKED and not self.excuses(self.site):
+                # The leader hears of the new stance, and then waits instead of offering this list again.
+                self._adopt(self.stance.beside(self.related.sites, steady))
+                self.check(members)
 
     async def note_list(self, members: Collection[str]) -> None:
         """Store a list without a check, as a server does that adds nothing itself. Raises JournalError."""

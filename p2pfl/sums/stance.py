@@ -30,7 +30,7 @@ class ListObjection:
     newcomers: frozenset[str] = frozenset()
     """Members without consent that are no founders."""
     lacking: frozenset[str] = frozenset()
-    """If too few sites would hide this one: those of all its earlier sums that the list lacks."""
+    """If too few sites would hide this one: the missing sites that it needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +63,12 @@ class SiteStance:
             return None
         members, excused = frozenset(members), self.excused(site, consented)
         is_hidden = site in excused or len(self.steady & members) >= FEWEST_MASKED
+        # Other runs may have left too few that were always there. Any sum but that of all could then be one too many.
+        needed = self.steady if len(self.steady) >= FEWEST_MASKED else self.founders
         objection = ListObjection(
             missing=self.founders - members - excused,
             newcomers=members - self.founders - excused,
-            lacking=frozenset() if is_hidden else self.steady - members,
+            lacking=frozenset() if is_hidden else needed - members,
         )
         return None if objection == ListObjection() else objection
 
@@ -75,6 +77,15 @@ class SiteStance:
         if not self.founders:
             return replace(self, founders=frozenset(members), steady=frozenset(members))
         return replace(self, steady=self.steady.intersection(members))
+
+    def beside(self, sites: frozenset[str], steady: frozenset[str]) -> SiteStance:
+        """The stance in a run of `sites`, of which only `steady` were in all of this site's sums in related runs.
+
+        >>> stance = SiteStance().after("abc").beside(frozenset("abcd"), frozenset("abd"))
+        >>> stance.objection("a", "abc", {"c", "d"}).lacking, stance.objection("a", "abcd", {"c", "d"})
+        (frozenset({'d'}), None)
+        """
+        return replace(self, founders=sites, steady=steady & (self.steady if self.founders else sites))
 
     def renamed(self, old: str, new: str) -> SiteStance:
         """The stance after a site has renewed its key."""

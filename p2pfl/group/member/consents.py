@@ -28,6 +28,7 @@ def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, depa
             consents=site.policy.may_be_left_out,
             is_strict=site.minimums.needs_all_sites,
         )
+    rule.related = site.related_runs
 
     def leader() -> str | None:
         lead = consensus.leadership

@@ -18,6 +18,7 @@ from p2pfl.course.shape import CourseShape
 from p2pfl.data.names import listed, matches
 from p2pfl.errors import P2pflError
 from p2pfl.studies.consent.coverage import excesses
+from p2pfl.studies.consent.job_sums import partial_sums
 from p2pfl.studies.consent.review import OpenRefusal, course_of
 from p2pfl.studies.consent.site_sets import exposed_sites
 from p2pfl.studies.jobs.jobs import LeftOut, StudyJob
@@ -102,7 +103,10 @@ class SiteConsent:
         job, federation = record.job, self._federation
         sites, earlier = frozenset(job.sites), [*self._earlier(record)]
         answered = {frozenset(each.job.sites) for each in earlier if each.is_accepted}
-        exposed = exposed_sites(sites, answered, {frozenset(each.job.sites) for each in earlier})
+        planned = {frozenset(each.job.sites) for each in earlier}
+        # A script's job may have lost sites on its way, and so has sums of other sets than its own.
+        partial_sets = {members for each in earlier for members in partial_sums(each)}
+        exposed = exposed_sites(sites, answered, planned | partial_sets)
         serving = federation.offers(job.data)
         needs, objections = [], []
         for site in sorted(exposed):

@@ -22,6 +22,7 @@ from p2pfl.script.places.job import hand_in_host
 from p2pfl.script.places.placing import stand_in, unplaced
 from p2pfl.script.places.start_up import prefer_uvloop
 from p2pfl.script.places.variables import USUAL_FOLDER
+from p2pfl.studies.consent.job_sums import JobSums
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
@@ -69,6 +70,7 @@ class _ServiceHost:
         run = options.run if own_folder == USUAL_FOLDER else f"{own_folder}-{options.run}".rstrip("-")
         policy = msgspec.convert(plan.policy, JobPolicy)
         warnings = WarningLog(self._folder / WARNINGS, run)
+        related_runs = JobSums(self._folder, plan.keys, plan.keys[plan.seat])
         return replace(
             unplaced(options),
             name=plan.names[plan.seat],
@@ -79,7 +81,7 @@ class _ServiceHost:
             securing={"allow": plan.keys},
             policy=policy,
             patience=math.inf,  # the services stop all scripts if a site stays away, and resume them when it is back
-            job=JobService(transport_type, self._await_others, self._record_of_sums, warnings),
+            job=JobService(transport_type, self._await_others, self._record_of_sums, warnings, related_runs),
         )
 
     def _record_of_sums(self) -> SumRecord:

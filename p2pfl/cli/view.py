@@ -56,28 +56,36 @@ def view_command(arguments: list[str]) -> int:
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
     token = "" if is_loopback(address.host) and tells_users() else new_token()
     first = _followed(options.runs[0]) if options.runs else None
+    status = None
     if first and len(options.runs) == 1 and is_in_group(first) and len(group_runs(first)) <= 1:
         status = FolderStatus(first)
         status()  # a mistake is reported here, not in the browser
-        routes = live_routes(status, None, token=token)
         fragment = "now"
     else:
         folders, chosen = _folders(options.runs)
         if chosen:
             answer_about(folders, chosen, goal)  # as above
-        routes = _stored_routes(options.runs, goal, token)
         fragment = urlencode({"run": chosen}, doseq=True) or "runs"
+    routes = _stored_routes(options.runs, goal, token, status)
     query = f"?token={token}" if token else ""
     asyncio.run(_serve(address, Pages(routes=routes), f"/live{query}#{fragment}", browser=options.browser))
     return 0
 
 
-def _stored_routes(paths: Sequence[Path], goal: Goal, token: str) -> dict[str, PageRoute]:
+def _stored_routes(
+    paths: Sequence[Path], goal: Goal, token: str, status: FolderStatus | None = None
+) -> dict[str, PageRoute]:
     """Each request looks for the runs anew, so that a reload lists those that were added."""
+    at_start = _folders(paths)[0]
+
+    def known() -> dict[str, Path]:
+        """A second run in a site's folder renames the first, and an open page still asks by the old name."""
+        return at_start | _folders(paths)[0]
+
     return live_routes(
-        None,
-        lambda names: answer_about(_folders(paths)[0], names, goal),
-        lambda run, skip: read_sent(_followed(folder_named(_folders(paths)[0], run)), skip),
+        status,
+        lambda names: answer_about(known() if names else _folders(paths)[0], names, goal),
+        lambda run, skip: read_sent(_followed(folder_named(known(), run)), skip),
         token,
     )
 

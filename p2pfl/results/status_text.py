@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pfl.group.status.pooled import MEAN
 from p2pfl.host.monitoring.status import MemberStatus, NodeStatus
 from p2pfl.host.monitoring.words import clock, number, round_of, short, size, span
 from p2pfl.results.report.pooled_text import NUMBER_COLUMNS, bars, counted_rows, loop_title, number_cells, unit_of
@@ -34,12 +35,13 @@ def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[
     """The lines about each loop of a script: so many of its numbers, and the members that have missed a mean."""
     loops = status.pooled
     for loop in loops:
-        unit, curves = unit_of(loop), loop.curves[:most]
+        pooled = [curve for curve in loop.curves if curve.name != MEAN]  # that one only counts the sites
+        unit, curves = unit_of(loop), pooled[:most]
         rows = [(one_line(each.name)[:_NAME_CHARACTERS], *number_cells(each, unit), bars(each)) for each in curves]
-        lines = aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows])
-        if len(curves) < len(loop.curves):
-            lines.append(f"and {len(loop.curves) - len(curves):,} more; p2pfl report lists them")
-        if loop.models:
+        lines = aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows]) if rows else []
+        if len(curves) < len(pooled):
+            lines.append(f"and {len(pooled) - len(curves):,} more; p2pfl report lists them")
+        if loop.models and rows:
             lines.append(f"these describe {loop.models}")
         absent = [(name, missed) for name, _, missed in counted_rows(loop) if missed != "none"]
         yield lines + [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -12,7 +13,7 @@ from urllib.parse import unquote
 from p2pfl.course.runs.over_seeds import SeedMean
 from p2pfl.course.runs.summaries import Result, run_names
 from p2pfl.course.shape import CourseShape
-from p2pfl.host.monitoring.words import counted, listed, short
+from p2pfl.host.monitoring.words import counted, listed, short_but_distinct
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["by_method", "is_sweep", "lead_sentence", "mean_of", "seeds_in"]
@@ -72,30 +73,31 @@ def _shared(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
 
 def lead_sentence(methods: Sequence[Result], goal: Goal) -> str:
     """A headline on the result of `by_method`. A method wins only if its worst seed beats the best of each other."""
-    ranked = [method for method in methods if math.isfinite(mean_of(method, goal.by).mean)]
+    labels = short_but_distinct([method.name for method in methods])
+    ranked = [replace(each, name=labels[each.name]) for each in methods if math.isfinite(mean_of(each, goal.by).mean)]
     if not ranked:
         return f"No method has a mean {goal.by}"
     best, *others = ranked
-    name, mean = short(best.name), mean_of(best, goal.by)
+    name, mean = best.name, mean_of(best, goal.by)
     if not others:
         return f"Only {name} has a mean {goal.by}" if len(methods) > 1 else f"{name} has {goal.by} {mean}"
     if tied := [other.name for other in others if mean_of(other, goal.by).mean == mean.mean]:
-        return f"{listed([best.name, *tied])} have the same mean {goal.by}"
+        return f"{listed([best.name, *tied], whole=True)} have the same mean {goal.by}"
     if doubt := _doubt(ranked, goal):
         return f"{name} has the best mean {goal.by}, but {doubt}"
-    return f"{name} beats {listed([other.name for other in others])} on {goal.by} in every seed"
+    return f"{name} beats {listed([other.name for other in others], whole=True)} on {goal.by} in every seed"
 
 
 def _doubt(ranked: Sequence[Result], goal: Goal) -> str:
     """The reason why the first method may not be the best, or else empty."""
     if broken := [method.name for method in ranked if not all(seed.has_ended for seed in method.seeds)]:
-        return f"not all seeds of {listed(broken)} have finished"
+        return f"not all seeds of {listed(broken, whole=True)} have finished"
     if len({CourseShape(method.seeds[0].config).settings.rounds for method in ranked}) > 1:
         return "the methods differ in their number of rounds"
     fewest = min(ranked, key=lambda method: len(method.seeds))
     if len(fewest.seeds) < _FEWEST_SEEDS:
-        return f"{short(fewest.name)} has only {counted(len(fewest.seeds), 'seed')}"
+        return f"{fewest.name} has only {counted(len(fewest.seeds), 'seed')}"
     sign = -1 if goal.falls(goal.by) else 1
     ours, *theirs = ([sign * seed.kept(goal.by) for seed in method.seeds] for method in ranked)
     close = [method.name for method, merits in zip(ranked[1:], theirs, strict=True) if max(merits) >= min(ours)]
-    return f"its seeds overlap with those of {listed(close)}" if close else ""
+    return f"its seeds overlap with those of {listed(close, whole=True)}" if close else ""

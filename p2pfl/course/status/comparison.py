@@ -18,14 +18,15 @@ from p2pfl.course.runs.verdict_lines import OWN_MODELS, verdict_value
 from p2pfl.course.shape import OWN_MODEL, CourseShape
 from p2pfl.course.status.svg_charts import COLOURS, dash_pattern, thinned
 from p2pfl.errors import require
-from p2pfl.host.monitoring.words import as_sentence, counted, listed, number, short
+from p2pfl.host.monitoring.words import as_sentence, counted, listed, number, short, short_but_distinct
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["BANDS", "RunComparison", "comparison_of", "job_warnings"]
+__all__ = ["BANDS", "RunComparison", "comparison_of", "in_colours_of", "job_warnings"]
 
 BANDS = " Bands span the lowest to the highest seed."
 _MOST_COLUMNS = 8  # of the table with baselines; each number still has its chart
+_SLACK = 0.1  # a run may end this share short of a target that it has reached; less is the noise of its curve
 _OWN_DATA = "the sites' own data"
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
 
@@ -44,9 +45,11 @@ class ComparedRun(Struct, frozen=True, kw_only=True):
     """The curve of one run, or the mean curve of a method."""
 
     name: str
+    label: str = ""  # short, and yet unlike that of any other run
     folder: str  # its name in the list of runs; empty beside baselines, and for a method
     points: list[ComparedPoint]
-    reached: ComparedPoint | None  # the first point at the target
+    reached: ComparedPoint | None  # the first point at the target, unless it has fallen back
+    has_fallen_back: bool = False  # it has reached the target, but then diverged or ended far from it
     best: float | None
     colour: int = 0
     dashes: str = ""
@@ -110,12 +113,13 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     alike = len(virtual) == 1  # a simulation counts virtual time and the bytes of all nodes, a host its own
     curves = [_points(result, goal.by, costs=alike) for result in results]
     target = goal.target or _common_target(curves, sign)
-    ranked = sorted(zip(results, curves, strict=True), key=lambda pair: _rank(pair[1], target, sign))
     names = _short_names([result.name for result in results])
-    runs = [
-        _run(names[each.name], each.folder or each.name, points, target, sign, place)
-        for place, (each, points) in enumerate(ranked)
+    unranked = [
+        replace(_run(each, points, target, sign), name=names[each.name], folder=each.folder or each.name)
+        for each, points in zip(results, curves, strict=True)
     ]
+    ranked = sorted(zip(results, unranked, strict=True), key=lambda pair: _rank(*pair, sign))
+    runs = _told_apart([run for _, run in ranked])
     results = [result for result, _ in ranked]
     scores = [result.client_scores(goal.by.removeprefix(CLIENT)) for result in results]
     clients = _clients(scores, sign) if _agree(results, "data", "partition", "seed") else []
@@ -152,6 +156,13 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     )
 
 
+def in_colours_of(comparison: RunComparison, first: RunComparison) -> RunComparison:
+    """A comparison of the same runs by another metric, in which each keeps its line, whatever its rank."""
+    lines = {run.name: run for run in first.runs}
+    runs = [replace(run, colour=lines[run.name].colour, dashes=lines[run.name].dashes) for run in comparison.runs]
+    return replace(comparison, runs=runs)
+
+
 def _with_caveats(sentence: str, detail: str, results: Sequence[Result], metric: str) -> tuple[str, str]:
     """The sentence and its detail, with what the rows and the models behind the metric allow."""
     if note := next(filter(None, (result.rows_note([metric]) for result in results)), ""):
@@ -168,7 +179,7 @@ def _of_methods(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Compares the labels of a sweep by their means. Only a target that the user gives is looked for."""
     methods, sign = by_method(results, goal), -1 if goal.falls(goal.by) else 1
     target = goal.target or sign * math.inf
-    runs = [_run(each.name, "", _points(each, goal.by, costs=True), target, sign, n) for n, each in enumerate(methods)]
+    runs = _told_apart([_run(each, _points(each, goal.by, costs=True), target, sign) for each in methods])
     means = [mean_of(method, goal.by) for method in methods]
     columns = [
         ComparedColumn(goal.by, [str(each) if math.isfinite(each.mean) else "no mean" for each in means], []),
@@ -215,10 +226,8 @@ def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Names no winner, since the numbers may be of different rows. The group comes first."""
     together, metric = results[0], goal.by
     assert together.group is not None, "it is a simulated script"
-    runs = []
-    for place, result in enumerate(results):
-        run = _run(result.name, "", _points(result, metric, costs=False), 0.0, 1, place)
-        runs.append(replace(run, reached=None, best=None))
+    runs = _told_apart([_run(result, _points(result, metric, costs=False), math.inf, 1) for result in results])
+    runs = [replace(run, best=None) for run in runs]
     ends = [f"{number(run.points[-1].value, 3)} {run.name}" for run in runs if run.points]
     columns = []
     pooled = (name for result in results for name in result.metrics if name != "round.average")
@@ -274,22 +283,36 @@ def _common_target(curves: Sequence[Sequence[ComparedPoint]], sign: int) -> floa
     return sign * min(merit, rounded)
 
 
-def _rank(points: Sequence[ComparedPoint], target: float, sign: int) -> tuple[float, float]:
-    reached = next((point.round for point in points if sign * point.value >= sign * target), math.inf)
-    return reached, min((-sign * point.value for point in points), default=math.inf)
+def _rank(result: Result, run: ComparedRun, sign: int) -> tuple[int, float, float]:
+    """Runs that have kept the target lead, by their rounds to it. The others follow by their last value."""
+    if run.best is None:
+        return 2, 0, 0
+    if run.reached is None:
+        return 1, "divergence" in result.report, -sign * run.points[-1].value
+    return 0, run.reached.round, -sign * run.best
 
 
-def _run(name: str, folder: str, points: list[ComparedPoint], target: float, sign: int, place: int) -> ComparedRun:
-    round, loss = _rank(points, target, sign)
+def _run(result: Result, points: list[ComparedPoint], target: float, sign: int) -> ComparedRun:
+    reached = next((point for point in points if sign * point.value >= sign * target), None)
+    shortfall = sign * (target - points[-1].value) if points else 0.0
+    has_fallen_back = reached is not None and (shortfall > _SLACK * abs(target) or "divergence" in result.report)
     return ComparedRun(
-        name=name,
-        folder=folder,
+        name=result.name,
+        folder="",
         points=thinned(points, lambda point: point.value),
-        reached=next((point for point in points if point.round == round), None),
-        best=-sign * loss if points else None,
-        colour=place % COLOURS,
-        dashes=dash_pattern(place),
+        reached=None if has_fallen_back else reached,
+        has_fallen_back=has_fallen_back,
+        best=sign * max(sign * point.value for point in points) if points else None,
     )
+
+
+def _told_apart(runs: Sequence[ComparedRun]) -> list[ComparedRun]:
+    """Give each run its label and its line."""
+    labels = short_but_distinct([run.name for run in runs])
+    return [
+        replace(run, label=labels[run.name], colour=place % COLOURS, dashes=dash_pattern(place))
+        for place, run in enumerate(runs)
+    ]
 
 
 def _agree(results: Sequence[Result], *keys: str) -> bool:
@@ -332,8 +355,10 @@ def _clients(scores: Sequence[Mapping[int, float]], sign: int) -> list[ComparedC
 
 def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
     first, second = runs[:2]
-    name, other = short(first.name), short(second.name)
+    name, other = first.label, second.label
     goal = f"{target:g}" if metric.endswith("accuracy") else f"{metric} {target:g}"
+    if any(run.has_fallen_back for run in runs):  # it may have been there sooner
+        goal += " for good"
     if second.best is None:
         return f"Only {name} has measured {metric}"
     if first.reached is None:
@@ -346,7 +371,9 @@ def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
     traffic = f"sends {abs(more):,}\N{NO-BREAK SPACE}% {'more' if more > 0 else 'less'} for it"
     than = f" than {other}" * (len(runs) > 2)
     if not lead:
-        tied = listed([run.name for run in runs if run.reached and run.reached.round == first.reached.round])
+        tied = listed(
+            [run.label for run in runs if run.reached and run.reached.round == first.reached.round], whole=True
+        )
         return f"{tied} get to {goal} in round {first.reached.round}" + f"; {name} {traffic}{than}" * bool(more)
     return f"{name} gets to {goal} in {counted(lead, 'fewer round')}{than}" + f", and {traffic}" * bool(more)
 
@@ -361,12 +388,12 @@ def _of_jobs(runs: Sequence[ComparedRun], metric: str, sign: int, unfinished: se
 
 def _detail(runs: Sequence[ComparedRun], clients: Sequence[ComparedClient], metric: str, sign: int) -> str:
     if not clients:
-        last = sorted((-sign * run.points[-1].value, short(run.name)) for run in runs if run.points)
+        last = sorted((-sign * run.points[-1].value, run.label) for run in runs if run.points)
         return f"The last {metric} is {', '.join(f'{number(-sign * loss, 3)} with {name}' for loss, name in last[:3])}."
     ours, theirs = (number(sign * min(sign * client.values[n] for client in clients), 2) for n in (0, 1))
     served = f"{sum(client.gains for client in clients):,} of {counted(len(clients), 'client')}"
-    weakest = f"{ours}, {'as' if ours == theirs else f'and {theirs}'} with {short(runs[1].name)}"
-    return f"{short(runs[0].name)} serves {served} {'best' if len(runs) > 2 else 'better'}. Its weakest has {weakest}."
+    weakest = f"{ours}, {'as' if ours == theirs else f'and {theirs}'} with {runs[1].label}"
+    return f"{runs[0].label} serves {served} {'best' if len(runs) > 2 else 'better'}. Its weakest has {weakest}."
 
 
 def _columns_to_target(runs: Sequence[ComparedRun], target: float) -> list[ComparedColumn | None]:
@@ -375,7 +402,7 @@ def _columns_to_target(runs: Sequence[ComparedRun], target: float) -> list[Compa
         column = _column(f"{unit} to {target:g}", [getattr(run.reached, field, None) for run in runs], form, -1)
         for place, run in enumerate(runs):
             if column is not None and run.points and run.reached is None:
-                column.cells[place] = "not reached"
+                column.cells[place] = "not kept" if run.has_fallen_back else "not reached"
         columns.append(column)
     return columns
 

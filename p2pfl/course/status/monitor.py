@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+from p2pfl.course.runs.script_folders import COURSE_RUN, is_course_run, member_folder
 from p2pfl.course.status.board import StatusBoard
 from p2pfl.course.status.sent import read_sent
 from p2pfl.course.status.stored_runs import folder_named, runs_answer, runs_in
@@ -30,6 +31,8 @@ class Monitor(NodeMonitor):
         progress = CourseProgress()
         node.observe(progress)
         self.board = StatusBoard(node)
+        if is_course_run(runs / COURSE_RUN):  # a script gives each of its runs such a folder
+            runs = runs.parent
         stored = partial(runs_answer, runs)
         sent = partial(self._sent, runs)
         super().__init__(node, options, self.board, progress, proxied=proxied, runs=stored, sent=sent)
@@ -48,5 +51,5 @@ class Monitor(NodeMonitor):
 
     def _sent(self, runs: Path, run: str, skip: int) -> list[SentItem]:
         if run:
-            return read_sent(folder_named(runs_in(runs), run), skip)
+            return read_sent(member_folder(folder_named(runs_in(runs), run)), skip)
         return [] if self.board.folder is None else read_sent(self.board.folder.path, skip)

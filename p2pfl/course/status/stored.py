@@ -13,14 +13,14 @@ from p2pfl.course.catalogue import entry_of
 from p2pfl.course.policy.readers import who_can_read
 from p2pfl.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.course.runs.method_results import shown_result
-from p2pfl.course.runs.script_folders import is_of_script, run_title
+from p2pfl.course.runs.script_folders import is_course_run, is_of_script, run_title
 from p2pfl.course.runs.summaries import Result, labelled
 from p2pfl.course.runs.verdict_lines import common_hash, verdict_value
 from p2pfl.course.shape import CourseShape
 from p2pfl.course.status.curve import MetricCurve, add_pooled, expected_metric, metric_title
 from p2pfl.course.status.stored_job import job_status
 from p2pfl.errors import ConfigError
-from p2pfl.host.monitoring.answers import NO_NOISE
+from p2pfl.host.monitoring.answers import NO_NOISE, with_exposure
 from p2pfl.host.monitoring.status import (
     BudgetStatus,
     MachineStatus,
@@ -30,18 +30,32 @@ from p2pfl.host.monitoring.status import (
     PrivacyStatus,
     Viewpoint,
 )
-from p2pfl.host.monitoring.status_file import is_in_group, read_status
+from p2pfl.host.monitoring.status_file import aged, is_in_group, read_status
 from p2pfl.host.monitoring.words import clock, counted, number, size, span
 from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
+from p2pfl.sums.absences.left_out import read_left_out_by
 from p2pfl.tables.results.drawings import drawn
 
-__all__ = ["read_result", "saved_status", "status_of", "stored_status", "to_compare"]
+__all__ = ["current_status", "read_result", "saved_status", "status_of", "stored_status", "to_compare"]
 
 
 def saved_status(folder: Path) -> NodeStatus | None:
     """The last status that a node wrote to a run folder; None if it is missing or damaged."""
-    return read_status(folder / STATUS)
+    status = read_status(folder / STATUS)
+    if status is not None:  # a node writes its last status when it may have left the exchange of consents
+        home = folder.absolute().parent if is_course_run(folder) else folder
+        status.privacy = with_exposure(status.privacy, read_left_out_by(home))
+    return status
+
+
+def current_status(result: Result) -> NodeStatus:
+    """The status that the run's node is still writing, which says whom it waits for; or else the stored one."""
+    saved = saved_status(result.path)
+    if saved is None or saved.simulated or result.report:
+        return status_of(result)
+    is_running = aged(saved, result.path / STATUS).state not in ("finished", "stopped")
+    return replace(saved, run=result.name) if is_running else status_of(result)
 
 
 def read_result(path: Path, name: str, *, may_be_empty: bool = False) -> Result:
@@ -196,9 +210,11 @@ def _sentence(status: NodeStatus, result: Result) -> str:
         return f"{start}: {status.result.sentence}"
     if not status.round:
         return start
-    rounds = counted(status.round, "round")
-    if status.rounds and status.round < status.rounds:
-        rounds = f"{status.round:,} of {status.rounds:,} rounds"
+    # A script's site records a round once it has sent its update, so its numbers may be of the round before.
+    done = status.curve[-1].round if result.pooled and status.curve and not report else status.round
+    rounds = counted(done, "round")
+    if status.rounds and done < status.rounds:
+        rounds = f"{done:,} of {status.rounds:,} rounds"
     by, value = verdict_value(report)
     if by == "auc":  # with a rare class, the curve's accuracy looks good for any model
         return f"{start}: AUC {value:.3f} after {rounds}"

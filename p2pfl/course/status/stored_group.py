@@ -18,11 +18,13 @@ from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
 from p2pfl.group.status.watching import GROUP_EPSILON
+from p2pfl.host.monitoring.answers import with_exposure
 from p2pfl.host.monitoring.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
 from p2pfl.host.monitoring.status_file import GROUP_STATUS, aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.sums.absences.left_out import read_left_out_by
 
 __all__ = ["FolderStatus", "group_result", "group_status"]
 
@@ -40,7 +42,7 @@ def group_result(path: Path, name: str) -> Result:
         status = _saved(run) or _rebuilt(run, run.written)
     except JournalError as error:
         status = replace(_unjoined(), run=run.name, sentence=[Phrase("This run is damaged")], detail=str(error))
-    status = _with_curves(status, reader)
+    status = _with_records(status, reader)
     report = {"ended": "the script has ended"} if status.state == "finished" else {}
     return Result(run.home, name, "group", rows_of_history(reader.history.numbers()), report, group=status)
 
@@ -64,7 +66,7 @@ class FolderStatus:
             return status
         if self._reader is None or self._reader.path.parent != run.home:
             self._reader = HistoryReader(run.home)
-        return _with_curves(status, self._reader)
+        return _with_records(status, self._reader)
 
     def _found(self) -> tuple[StoredGroupRun | None, NodeStatus]:
         run = self._named
@@ -82,7 +84,8 @@ def _saved(run: StoredGroupRun) -> NodeStatus | None:
     return aged(saved, run.folder / GROUP_STATUS)
 
 
-def _with_curves(status: NodeStatus, reader: HistoryReader) -> NodeStatus:
+def _with_records(status: NodeStatus, reader: HistoryReader) -> NodeStatus:
+    """With the parts that the run has in files of their own."""
     group = status.group or GroupSummary()
     reader.update()
     troubles = [*status.troubles]
@@ -90,7 +93,8 @@ def _with_curves(status: NodeStatus, reader: HistoryReader) -> NodeStatus:
     fault = reader.lack(None, status.round) if is_whole else reader.fault
     if fault and group.step:
         troubles.append(TroubleRow(key="history", kind="warning", title="Curves are missing", meaning=fault))
-    return replace(status, troubles=troubles, group=group, pooled=reader.curves.shown())
+    privacy = with_exposure(status.privacy, read_left_out_by(reader.path.parent))
+    return replace(status, troubles=troubles, group=group, pooled=reader.curves.shown(), privacy=privacy)
 
 
 def _unjoined() -> NodeStatus:

@@ -11,13 +11,14 @@ from msgspec import Struct
 
 from p2pfl.course.runs.fetched_scripts import fetched_runs
 from p2pfl.course.runs.group_runs import group_runs
-from p2pfl.course.runs.script_folders import scripts_in, several_courses
+from p2pfl.course.runs.script_folders import is_course_run, scripts_in, several_courses
 from p2pfl.course.runs.summaries import Result, common_metric, labelled
 from p2pfl.course.runs.sweep_methods import seeds_in
-from p2pfl.course.status.comparison import RunComparison, comparison_of
-from p2pfl.course.status.stored import read_result, status_of, to_compare
+from p2pfl.course.status.comparison import RunComparison, comparison_of, in_colours_of
+from p2pfl.course.status.stored import current_status, read_result, status_of, to_compare
+from p2pfl.course.status.svg_charts import thinned
 from p2pfl.errors import ConfigError
-from p2pfl.host.monitoring.status import NodeStatus
+from p2pfl.host.monitoring.status import NodeStatus, PooledCurve, PooledPoint
 from p2pfl.host.monitoring.words import clock, number, short
 from p2pfl.rounds.stopping import Goal
 
@@ -46,12 +47,15 @@ class RunsAnswer(Struct, frozen=True):
     status: NodeStatus | None = None
     comparison: RunComparison | None = None
     others: list[RunComparison] = []
-    """Beside the comparison of a group's runs: those by their other numbers."""
+    """Beside the comparison: those by the other metrics of its runs."""
+    curves: list[PooledCurve] = []
+    """Beside the status of a course: its metrics, of which the first is shown first. A script's are in its status."""
 
 
 def runs_in(root: Path) -> dict[str, Path]:
     """The run folders in a folder, by name."""
     courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
+    courses = {name: path for name, path in courses.items() if not is_course_run(path)}  # it goes by its run's name
     for job in sorted({path.parent.parent for path in root.glob("*/*/metrics.jsonl")}):  # a script with several runs
         courses |= {f"{job.name}/{run.name}": run for run in fetched_runs(job) if run != job}
     sweeps = sorted({path.parents[2] for path in root.glob("*/*/seed-*/metrics.jsonl")})
@@ -80,11 +84,22 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
     results = to_compare(results)
     if len(results) > 1:
         comparison = comparison_of(results, goal or Goal())
-        pooled = {name for result in results for name in (result.metrics if result.group else result.pooled)}
-        pooled.discard(comparison.metric)
-        others = [comparison_of(results, Goal(name)) for name in sorted(pooled)[:_MAX_OTHERS]]
-        return RunsAnswer(comparison=comparison, others=others)
-    return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
+        metrics = {name for result in results for name in result.metrics} - {comparison.metric}
+        others = (comparison_of(results, Goal(name)) for name in sorted(metrics)[:_MAX_OTHERS])
+        return RunsAnswer(comparison=comparison, others=[in_colours_of(each, comparison) for each in others])
+    if not results:
+        return RunsAnswer(_listing(folders))
+    status = current_status(results[0])
+    return RunsAnswer(status=status, curves=[] if status.pooled else _curves(results[0], status, goal or Goal()))
+
+
+def _curves(result: Result, status: NodeStatus, goal: Goal) -> list[PooledCurve]:
+    curves = []
+    for name in dict.fromkeys([goal.by, status.metric, *sorted(result.metrics)[:_MAX_OTHERS]]):
+        points = [PooledPoint(int(round), value) for round, value in result.points(name, lambda row: row["round"])]
+        if points or (name == status.metric and status.curve):  # a peer's own measurements are only in its status
+            curves.append(PooledCurve(name, thinned(points, lambda point: point.value)))
+    return curves
 
 
 def _read_seeds(sweep: Path) -> list[Result]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from p2pfl.host.monitoring.answers import with_exposure
 from p2pfl.host.monitoring.status import NodeStatus, Phrase, TroubleRow
 from p2pfl.host.monitoring.words import as_sentence, listed
 from p2pfl.node.node import Node
@@ -24,6 +25,7 @@ def add_absences(status: NodeStatus, node: Node) -> None:
         readers = status.privacy.readers
         detail = f"{readers.detail} This site has consented to being left out."
         status.privacy = replace(status.privacy, readers=replace(readers, detail=detail))
+    status.privacy = with_exposure(status.privacy, exchange.left_out_by)
     if (awaited := exchange.awaited) is not None:
         _add_wait(status, awaited)
 

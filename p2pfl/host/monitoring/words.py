@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import math
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
-__all__ = ["as_sentence", "clock", "counted", "listed", "number", "round_of", "short", "size", "span"]
+__all__ = [
+    "as_sentence",
+    "clock",
+    "counted",
+    "listed",
+    "number",
+    "round_of",
+    "short",
+    "short_but_distinct",
+    "size",
+    "span",
+]
 
 _NAME_CHARACTERS = 24
 _TODAY_SECONDS = 12 * 3600
+_WORD = re.compile(r"[^\s,/_-]+[\s,/_-]*|[\s,/_-]+")  # with the separators after it
 
 
 def clock(moment: float, utc_offset_seconds: int | None = None) -> str:
@@ -61,13 +74,29 @@ def short(name: str) -> str:
     return name if len(name) <= _NAME_CHARACTERS else f"{name[: _NAME_CHARACTERS - 1]}…"
 
 
-def listed(names: Sequence[str], most: int = 3) -> str:
-    """Some names, and the number of the others.
+def short_but_distinct(names: Collection[str]) -> dict[str, str]:
+    """The short form of each name. Names that begin alike lose the words that they share, or else stay whole.
+
+    >>> [*short_but_distinct([f"fedavg with a long label, lr={lr}, momentum=0.9" for lr in (1, 2)]).values()]
+    ['fedavg … lr=1, …', 'fedavg … lr=2, …']
+    """
+    forms = {}
+    for name in names:
+        alike = [set(_WORD.findall(other)) for other in names if other != name and short(other) == short(name)]
+        shared = set.intersection(*alike) if alike else set()
+        words = ("… " if word in shared and place else word for place, word in enumerate(_WORD.findall(name)))
+        forms[name] = short(re.sub("(… )+", "… ", "".join(words)).rstrip())
+    found = [*forms.values()]
+    return {name: form if found.count(form) == 1 else name for name, form in forms.items()}
+
+
+def listed(names: Sequence[str], most: int = 3, *, whole: bool = False) -> str:
+    """Some names, and the number of the others. `whole`: whether long names stay as they are.
 
     >>> listed(["a"]), listed(["a", "b", "c"]), listed(["a", "b", "c", "d"])
     ('a', 'a, b and c', 'a, b and 2 more')
     """
-    shown = [short(name) for name in names[:most]]
+    shown = [name if whole else short(name) for name in names[:most]]
     if len(names) > most:
         shown[-1] = f"{len(names) - most + 1:,} more"
     return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))

@@ -191,8 +191,10 @@ class _Report:
         privacy, simulated = self.status.privacy, self.status.simulated
         yield paragraph("Nothing has left this host. On real hosts, the course would be as follows." * simulated)
         yield facts({"Who could read it": _answer(privacy.readers), "Epsilon spent": _answer(privacy.spent)})
+        # Until a node has told its name, messages to it are recorded under the start of its id.
+        names = {each.id[:10]: each.name for each in (self.status.coordinator, *self.status.members) if each}
         rows = [
-            [as_sentence(each.kind), listed(each.to), f"{each.items:,}", size(each.bytes)]
+            [as_sentence(each.kind), _recipients(each.to, names), f"{each.items:,}", size(each.bytes)]
             for each in (() if simulated else sent_totals(self.result.path))
         ]
         note = "Links are encrypted. sent.jsonl in the run folder has a line for each message."
@@ -231,6 +233,10 @@ class _Report:
 def _dropped(change: DataChange, where: str = "") -> list[str]:
     column = "" if change.column is None else f" (column {change.column})"
     return [f"Left out{where}, as {change.reason}{column}", "hidden" if change.count is None else f"{change.count:,}"]
+
+
+def _recipients(recorded: Iterable[str], names: Mapping[str, str]) -> str:
+    return listed([*dict.fromkeys(names.get(each, each) for each in recorded)])
 
 
 def _answer(told: PrivacyAnswer) -> str:

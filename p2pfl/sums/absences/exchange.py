@@ -20,7 +20,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.sums.absence_rule import AbsenceRule
-from p2pfl.sums.absences.left_out import OWN, read_left_out
+from p2pfl.sums.absences.left_out import OWN, read_left_out, read_left_out_by, store_left_out_by
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait, SiteWaitEnded, SiteWasLeftOut
 from p2pfl.sums.stance import ListObjection, MemberPlan, SiteStance, planned
 from p2pfl.text import joined, plain
@@ -119,6 +119,8 @@ class ConsentExchange:
 
     def __init__(self, node: Node, rule: AbsenceRule, place: RunPlace) -> None:
         self.rule = rule
+        self.left_out_by = () if place.folder is None else read_left_out_by(place.folder)
+        """The names of the sites that have gone on without this one, although it had not consented."""
         self._node = node
         self._place = place
         self._clock = asyncio.get_running_loop().time
@@ -275,6 +277,14 @@ class ConsentExchange:
             if type(event) not in self._warned and not self.rule.has_consented:
                 self._warned.add(type(event))
                 self._node.emit(event)
+                if isinstance(event, SiteWasLeftOut):
+                    self._note_left_out(event.sites)
+
+    def _note_left_out(self, sites: tuple[str, ...]) -> None:
+        self.left_out_by = sites
+        if self._place.folder is not None:
+            with suppress(OSError):  # a full disk must not stop the run, and the status has the names too
+                store_left_out_by(self._place.folder, sites)
 
     # -- the exchange ------------------------------------------------------------------------------------------------
 

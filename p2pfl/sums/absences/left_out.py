@@ -1,20 +1,23 @@
 """The consents that an operator gives with `p2pfl leave-out`. They are files, so a running node needs no restart.
 
-left-out/ID      in the folder of a run: the consent in place of the site with this id
-left-out/self    the site's own
+left-out/ID        in the folder of a run: the consent in place of the site with this id
+left-out/self      the site's own
+left-out/by.txt    the names of the sites that have consented in this site's place, one a line
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.system.atomic import whole_file
 
-__all__ = ["OWN", "read_left_out", "store_left_out"]
+__all__ = ["OWN", "read_left_out", "read_left_out_by", "store_left_out", "store_left_out_by"]
 
 OWN = "self"
 _FOLDER = "left-out"
+_BY = "by.txt"  # with its dot, it cannot be taken for an id
 
 
 def store_left_out(folder: Path, site: str) -> None:
@@ -32,3 +35,18 @@ def read_left_out(folder: Path) -> frozenset[str]:
         return frozenset(path.name for path in (folder / _FOLDER).iterdir() if path.name.isalnum())
     except OSError:
         return frozenset()
+
+
+def store_left_out_by(folder: Path, names: Iterable[str]) -> None:
+    """Record who has left this site out, for its status and its reports. Raises OSError."""
+    make_owned_folder(folder / _FOLDER)
+    with whole_file(folder / _FOLDER / _BY, shared=True) as part:
+        part.write_text("\n".join(names), encoding="utf-8")
+
+
+def read_left_out_by(folder: Path) -> tuple[str, ...]:
+    """The names that `store_left_out_by` has recorded in the folder of a run, if any."""
+    try:
+        return tuple((folder / _FOLDER / _BY).read_text(encoding="utf-8", errors="replace").splitlines())
+    except OSError:
+        return ()

@@ -1,6 +1,7 @@
 // The views under "Runs": the list of stored runs, and the comparison of several. See stored_runs.py for their data.
 
 const MOST_CLIENT_ROWS = 16;
+const UNNAMED = "_"; // the folder of a run to which a star or a ring has given no name
 const ticked = new Set(); // the names of the runs to compare
 let comparedBy = "round";
 
@@ -18,11 +19,11 @@ function listView({ runs }) {
   });
   if (!runs.length) return messageView("No run is stored yet", "A run appears here after its first round.");
   const rows = runs.map(({ name, algorithm, state, when, rounds, result, label }) =>
-    [[tick(name), runsLink([name], label || name)], algorithm, state, when, state && grouped(rounds), result]);
+    [[tick(name), runsLink([name], label || (name === UNNAMED ? "without a name" : name))], algorithm, state, when, state && grouped(rounds), result]);
   const chosen = runs.map((run) => run.name).filter((name) => ticked.has(name));
   return {
     title: "Runs",
-    sentence: [{ text: `${runs.length === 1 ? "One run is" : `${grouped(runs.length)} runs are`} stored here` }],
+    sentence: [{ text: `${runs.length === 1 ? "One run is" : `${grouped(runs.length)} runs are`} listed` }],
     detail: chosen.length > 1 ? runsLink(chosen, `Compare these ${chosen.length}`) : "Open one, or tick two or more.",
     body: scrolling("Runs", table(["run", "algorithm", "state", "last round at", "rounds", "result"], rows, [1, 2, 3])),
   };
@@ -64,9 +65,9 @@ function curvesFigure({ metric, runs, time_unit, jobs }, width, chooser) {
   const by = known(comparedBy) ? comparedBy : "round";
   const unit = { round: "round", seconds: time_unit, megabytes: "MB" }[by];
   const narrow = width < NARROW;
-  const [most, widest] = jobs.length ? [Infinity, width / 3] : [LONGEST_NAME, 170]; // labels differ at their ends
-  const widths = runs.map((run) => textWidth(shortName(run.name, Infinity, undefined, most), "650 14px"));
-  const room = narrow ? 0 : Math.min(widest, Math.max(...widths));
+  const labelOf = (run) => (jobs.length ? run.name : run.label); // the names of jobs say only what differs
+  const widths = runs.map((run) => textWidth(labelOf(run), "650 14px"));
+  const room = narrow ? 0 : Math.min(width / 3, Math.max(...widths));
   const [right, bottom] = [width - room - 12, narrow ? 220 : 350];
   const points = runs.flatMap((run) => run.points);
   const up = axis(points.flatMap((point) => point.band ?? point.value), bottom, 10, 34);
@@ -103,7 +104,7 @@ function curvesFigure({ metric, runs, time_unit, jobs }, width, chooser) {
         circle(`point.hollow.s${colour}`, place(reached), 4.5),
       ]),
       !narrow && ends.map(({ run, y }) =>
-        nameLabel(`run-name s${run.colour}`, { x: right + 12, y }, run.name, room, "650 14px", most)),
+        nameLabel(`run-name s${run.colour}`, { x: right + 12, y }, run.name, room, "650 14px", labelOf(run))),
     ],
     stops: marks.map((at) => ({
       key: at, x: across.at(at),
@@ -126,7 +127,7 @@ function clientsFigure({ metric, runs, clients, detail }, width) {
   return figure({
     id: "clients", title: "How well each client is served", width, height: bottom + 40, summary: detail,
     note: [`${capitalised(metric.replace("client_", ""))} on its own examples in the end:`, runs.map((run, n) =>
-      [n ? ", " : " ", el(`span.s${run.colour}`, {}, n % 2 ? "○" : "●"), `\u00a0${shortName(run.name)}`])],
+      [n ? ", " : " ", el(`span.s${run.colour}`, {}, n % 2 ? "○" : "●"), `\u00a0${run.label}`])],
     shapes: [
       across.ticks.map((tick) => [
         line("grid", { x: across.at(tick), y: 10 }, { x: across.at(tick), y: bottom }),

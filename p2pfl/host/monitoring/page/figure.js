@@ -17,9 +17,9 @@ const line = (kind, ...points) => points.length > 1 && el(`path.${kind}`, { d: `
 const circle = (kind, { x, y }, r) => el(`circle.${kind}`, { cx: x, cy: y, r });
 const label = (kind, { x, y }, ...text) => el("text", { class: kind, x, y }, text);
 
-/** A name that is cut to fit, and whole when pointed at. */
-function nameLabel(kind, at, name, room, font, most = undefined) {
-  const short = shortName(name, room, font, most);
+/** A name that is cut to fit, and whole when pointed at. `given`: a short form to show in its place. */
+function nameLabel(kind, at, name, room, font, given = "") {
+  const short = given ? shortName(given, room, font, Infinity) : shortName(name, room, font);
   return label(kind, at, short, short !== name && el("title", {}, name));
 }
 

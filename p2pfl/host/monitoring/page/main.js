@@ -2,10 +2,12 @@
 
 const LOST_AFTER_MS = 6000; // the node sends its status each second
 const RECONNECT_AFTER_MS = 20000; // a connection over a cut cable never reports an error
+const REREAD_AFTER_MS = 2000; // a node saves its status at this pace
 
 const page = document.getElementById("page");
 const live = { status: null, lost: false, offered: true, source: null, heardAt: 0, dialledAt: 0, news: "" };
 let stored = {}; // the `answer` about stored runs, or an `error`
+let offersRuns = false; // the node of a group has no stored runs, but `p2pfl view` of its folder has
 let headline = { key: "", height: 0 };
 
 const chosenRuns = () => new URLSearchParams(location.hash.slice(1)).getAll("run");
@@ -76,13 +78,26 @@ async function navigate() {
   Object.assign(sentList, { items: new Map(), error: "" });
   render();
   if (!showsRuns()) return;
+  await readRuns(asked);
+  speak(page.querySelector("h1").textContent);
+}
+
+/** Asks again while the page shows one run that has not finished, since its node may be running or come back. */
+async function readRuns(asked) {
+  if (asked !== stored) return; // the reader has gone to another view
   try {
-    asked.answer = await getJson("runs", runParameters(chosenRuns()));
+    Object.assign(asked, { answer: await getJson("runs", runParameters(chosenRuns())), error: "" });
   } catch (error) {
     asked.error = error.message;
   }
   render();
-  speak(page.querySelector("h1").textContent);
+  if (asked.answer?.status && asked.answer.status.state !== "finished") setTimeout(readRuns, REREAD_AFTER_MS, asked);
+}
+
+async function lookForRuns() {
+  const answer = await fetch(routeUrl("runs"), { method: "HEAD" }).catch(() => null);
+  offersRuns = answer?.status === 405; // a route that exists refuses this method
+  render();
 }
 
 function messageView(text, detail = "") {
@@ -103,7 +118,7 @@ function runsView(width) {
   if (error) return messageView("The runs cannot be shown", error);
   if (!answer) return messageView("Reading the runs…");
   if (answer.comparison) return comparisonView([answer.comparison, ...answer.others], width);
-  return answer.status ? runView(answer.status, width) : listView(answer);
+  return answer.status ? runView({ ...answer.status, metrics: answer.curves }, width) : listView(answer);
 }
 
 function frame({ title, about, sentence, detail, body, footnote, lost }) {
@@ -113,7 +128,7 @@ function frame({ title, about, sentence, detail, body, footnote, lost }) {
     el("header", {},
       el("strong", {}, title || "p2pfl"),
       el("p", {}, about),
-      !live.status?.group && // a group shows no stored runs
+      (offersRuns || !live.status?.group) &&
         el("nav.tabs", {}, live.offered && link("#now", "Now", !showsRuns()), link("#runs", "Runs", showsRuns()))),
     el("main", { class: lost && "lost" },
       el("div.headline", {},
@@ -147,3 +162,4 @@ addEventListener("resize", render);
 setInterval(watchNode, 2000);
 connect();
 navigate();
+lookForRuns();

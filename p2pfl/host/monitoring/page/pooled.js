@@ -5,6 +5,7 @@ const LONGEST_CHOICE = 60; // characters
 let chosenNumber = history.state; // the key of a choice; the browser keeps that state over a reload
 
 const unitOf = ({ loop }) => (loop === null ? "step" : "round");
+const withoutTenths = ({ points }) => points.map((point) => ({ ...point, low: null, high: null }));
 const cutChoice = (name) => [...name].slice(0, LONGEST_CHOICE).join("");
 
 /** The one of `choices` that the reader has chosen, and the list in which to do that. Each has a key and a label. */
@@ -20,8 +21,9 @@ function chosenOf(choices) {
   return [chosen, choices.length > 1 && list];
 }
 
-/** The curves of a script: {key, label, loop, curve}. The one of the seconds has no `loop`. */
-function curveChoices({ group, pooled: loops, curve, curve_title }) {
+/** The curves to choose from: {key, label, loop, curve}. Only the numbers of a script have a `loop`. */
+function curveChoices({ group, pooled: loops, curve, curve_title, metrics = [] }) {
+  if (metrics.length) return metrics.map((each) => ({ key: each.name, label: cutChoice(each.name), curve: each }));
   const where = ({ loop }) => (loop === null ? ", outside of rounds" : `, loop ${loop}`);
   const named = (name) => (name === MEAN ? "Members in the mean" : cutChoice(name));
   const pooled = loops.flatMap((loop, n) => loop.curves.map((each) =>
@@ -33,6 +35,10 @@ function curveChoices({ group, pooled: loops, curve, curve_title }) {
 /** The status with the chosen curve in place of its own, and the list to choose from. */
 function withChosenCurve(status) {
   const [chosen, chooser] = chosenOf(curveChoices(status));
+  if (status.metrics?.length) {
+    const other = { metric: chosen.key, curve_title: chosen.label, curve: withoutTenths(chosen.curve) };
+    return [chosen.key === status.metric ? status : { ...status, ...other }, chooser];
+  }
   const current = status.pooled.slice(0, 1).find((loop) => unitOf(loop) === roundWord(status));
   const stateOf = (name) => status.members.find((each) => each.name === name)?.state ?? "unknown";
   const counted = current?.members.map((member) => ({ ...member, state: stateOf(member.name) }));
@@ -44,7 +50,7 @@ function withChosenCurve(status) {
     ...(isCurrent ? { round: Math.max(status.round, loop.last) } : { state: "finished", round: loop.last, rounds: null }),
     isPooled: true, group: { unit: unitOf(loop) }, gaps: loop.gaps, metric: title,
     curve_title: loop.models && curve.name !== MEAN ? `${title} of ${loop.models}` : title,
-    curve: curve.points.map((point) => ({ ...point, low: null, high: null })),
+    curve: withoutTenths(curve),
     members: isCurrent ? counted : loop.members.map((member) => ({ ...member, state: "unknown" })),
   }, chooser];
 }

@@ -56,8 +56,10 @@ async function loadOlderSent({ sent_count }, known) {
   render();
 }
 
-function recipientsOf({ to, recipients }) {
-  const names = to.slice(0, 3).map((name) => shortName(name));
+/** Until a node has told its name, messages to it are recorded under the start of its id. */
+function recipientsOf({ to, recipients }, { coordinator, members }) {
+  const named = (name) => [coordinator, ...members].find((each) => each?.id.slice(0, 10) === name)?.name ?? name;
+  const names = to.slice(0, 3).map((name) => shortName(named(name)));
   const more = recipients > names.length ? ` and ${grouped(recipients - names.length)} more` : "";
   return el("span", { title: to.join(", ") }, names.join(", ") + more);
 }
@@ -68,8 +70,8 @@ function sentDetails(status) {
   const older = privacy.sent_count - known.length;
   const columns = ["left at", "round", "what", "to", "size", ...(privacy.budget ? ["budget after it"] : [])];
   const rows = known.map((item) => [
-    clock(status, item.time, { seconds: true }), item.round || "", item.what, recipientsOf(item), byteSize(item.bytes),
-    item.epsilon?.toFixed(2) ?? "not known",
+    clock(status, item.time, { seconds: true }), item.round || "", item.what, recipientsOf(item, status),
+    byteSize(item.bytes), item.epsilon?.toFixed(2) ?? "not known",
   ].slice(0, columns.length));
   const since = privacy.sent_since === null ? "" : `, back to ${clock(status, privacy.sent_since)}`;
   const onclick = () => loadOlderSent(privacy, known);

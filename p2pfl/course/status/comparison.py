@@ -118,7 +118,7 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         replace(_run(each, points, target, sign), name=names[each.name], folder=each.folder or each.name)
         for each, points in zip(results, curves, strict=True)
     ]
-    ranked = sorted(zip(results, unranked, strict=True), key=lambda pair: _rank(*pair, sign))
+    ranked = sorted(zip(results, unranked, strict=True), key=lambda pair: _rank(pair[0], pair[1], sign))
     runs = _told_apart([run for _, run in ranked])
     results = [result for result, _ in ranked]
     scores = [result.client_scores(goal.by.removeprefix(CLIENT)) for result in results]

@@ -177,6 +177,5 @@ def test_named_courses_offer_their_metrics_and_are_not_called_all_that_is_stored
         assert browser.each("#history option") == ["accuracy", "loss"]
         browser.click("#history option:last-child")
         assert browser.each("#history .picture", "it.ariaLabel") == ["loss: 0.910 after round 4."]
-        browser.save_screenshot(f"/tmp/pages_course.png")
         browser.click("[href='#runs']")
         browser.sees("h1", "2 runs are listed")

@@ -112,11 +112,14 @@ def polar(browser: Browser, selector: str) -> list[tuple[float, float]]:
 
 
 @pytest.mark.costly
-def test_a_group_shows_who_is_awaited_and_why_a_host_is_left_out(browser: Browser, show: Show) -> None:
+def test_a_group_shows_who_is_awaited_and_why_a_host_is_left_out(browser: Browser) -> None:
     stranger = member(-1, "missing", name="<b>west</b>", note="another run", left_out=True, took_part=[])
     members = [member(0, "unknown", leads=True), member(1, "unknown", awaited=True), stranger]
     peers = PeerSummary(leader=0, alive=2, may_fail=0, quorum=2, fewest=1)
-    show(view="none", members=members, peers=peers, group=GroupSummary(is_member=True, unit="step"))
+    status = running(view="none", members=members, peers=peers, group=GroupSummary(is_member=True, unit="step"))
+    with serving(live_routes(lambda: status, None)) as url:  # the node of a group offers no stored runs
+        browser.get(url)
+        browser.sees("h2", "Has left this host")
     assert {"leads", "awaited", "<b>west</b>", "another run"} <= set(browser.each("#round text", "it.firstChild.data"))
     assert "step" in browser.each("#history text")
     assert len(browser.each(".peer.lagging")) == 1

@@ -2,6 +2,8 @@
 #   docker build -f examples/deploy/Dockerfile -t p2pfl .
 # PyPI's torch brings 4 GB for GPUs. Where there is none, name an index that has its CPU build, too:
 #   docker build --build-arg PIP_EXTRA_INDEX_URL=ADDRESS -f examples/deploy/Dockerfile -t p2pfl .
+# Append a script and its options to the image's command, or those of a course:
+#   docker run -v "$PWD":/srv:ro -v north:/var/lib/p2pfl -p 7700:7700 p2pfl /srv/train.py --peers ADDRESS ...
 FROM python:3.15-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
@@ -21,6 +23,8 @@ RUN pip install --no-cache-dir -c /tmp/constraints.txt /wheels/*.whl \
 USER 10001
 # Identity, what the node keeps, its runs, and the privacy ledgers.
 ENV XDG_DATA_HOME=/var/lib/p2pfl/.local/share
+# What a script prints reaches the log at once.
+ENV PYTHONUNBUFFERED=1
 WORKDIR /var/lib/p2pfl
 VOLUME /var/lib/p2pfl
 EXPOSE 7700 9400

@@ -1,4 +1,4 @@
-# A coordinator and two clients, each with a volume for what it keeps: docker compose up --build
+# Three peers that run a script, each with a volume for what it keeps: docker compose up --build
 name: p2pfl
 
 x-node: &node
@@ -9,8 +9,29 @@ x-node: &node
   depends_on:
     key:
       condition: service_completed_successfully
-  # 0 is done. Compose cannot tell a mistake in the command (2), which stays one, so it does not try for ever.
-  restart: on-failure:20
+  # Compose's own `restart` would also repeat the code 2: a mistake, or a script whose run has finished.
+  entrypoint:
+    - sh
+    - -c
+    - |
+      trap 'kill $$!; wait; exit 143' TERM
+      for attempt in $$(seq 20); do
+        "$$@" & wait $$!
+        code=$$?
+        case $$code in 0|2) break;; esac
+        sleep 5 & wait $$!
+      done
+      exit $$code
+    - sh
+    - p2pfl
+    - node
+    - --log=json
+    - --metrics-listen=0.0.0.0:9400
+    - --listen=0.0.0.0:7700
+    - --peers=north:7700
+    - --peers=south:7700
+    - --peers=east:7700
+    - --network-key=/keys/network.key
   stop_grace_period: 30s
   read_only: true
   tmpfs:
@@ -35,36 +56,32 @@ services:
     volumes:
       - keys:/keys
 
-  coordinator:
-    <<: *node
-    command:
-      - --course=/etc/p2pfl/course.toml
-      - --topology.n=3
-      - --course.server-trains # secure aggregation needs three sites
-      - --listen=0.0.0.0:7700
-      - --network-key=/keys/network.key
-      - --name=coordinator
-    volumes:
-      - ../digits.toml:/etc/p2pfl/course.toml:ro
-      - keys:/keys:ro
-      - coordinator:/var/lib/p2pfl
-
   north:
     <<: *node
-    command: ["--peers=coordinator:7700", "--network-key=/keys/network.key", "--name=north"]
+    command: [--name=north, /etc/p2pfl/train.py]
     volumes:
+      - ../train.py:/etc/p2pfl/train.py:ro
       - keys:/keys:ro
       - north:/var/lib/p2pfl
 
   south:
     <<: *node
-    command: ["--peers=coordinator:7700", "--network-key=/keys/network.key", "--name=south"]
+    command: [--name=south, /etc/p2pfl/train.py]
     volumes:
+      - ../train.py:/etc/p2pfl/train.py:ro
       - keys:/keys:ro
       - south:/var/lib/p2pfl
 
+  east:
+    <<: *node
+    command: [--name=east, /etc/p2pfl/train.py]
+    volumes:
+      - ../train.py:/etc/p2pfl/train.py:ro
+      - keys:/keys:ro
+      - east:/var/lib/p2pfl
+
 volumes:
   keys:
-  coordinator:
   north:
   south:
+  east:

@@ -1,4 +1,4 @@
-# The hub of a course with two clients. README.md has the commands.
+# The server of a star, for a script or a course. README.md has the commands.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -17,7 +17,7 @@ spec:
   podReplacementPolicy: Failed # never two pods with one identity
   podFailurePolicy:
     rules:
-      - action: FailJob # a mistake in the options or files
+      - action: FailJob # a mistake in the options or files, or a run that has finished
         onExitCodes: {operator: In, values: [2]}
   template:
     metadata:
@@ -35,14 +35,12 @@ spec:
         - name: node
           image: p2pfl
           imagePullPolicy: IfNotPresent
-          # A node ends with 0 at SIGTERM, but an evicted pod must not complete the Job.
+          # A course's node ends with 0 at SIGTERM, but an evicted pod must not complete the Job.
           command: [sh, -c, 'trap ''kill $!; wait; exit 75'' TERM; "$@" & wait $!', sh, p2pfl, node]
           args:
             - --log=json
             - --metrics-listen=0.0.0.0:9400
             - --course=/etc/p2pfl/course.toml
-            - --topology.n=3
-            - --course.server-trains # secure aggregation needs three sites
             - --listen=0.0.0.0:7700
             - --name=hub
             - --network-key=/keys/network.key

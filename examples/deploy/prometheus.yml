@@ -7,4 +7,4 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: p2pfl
     static_configs:
-      - targets: ["coordinator:9400", "north:9400", "south:9400"]
+      - targets: ["north:9400", "south:9400", "east:9400"]

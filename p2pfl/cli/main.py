@@ -62,7 +62,9 @@ _OF_SCRIPTS = {
     "node": "cli.node_script:node_script_command",
     "simulate": "cli.simulate_script:simulate_script_command",
 }
-"""The same for the commands whose first argument may be a Python file."""
+"""The same for the commands that may be given a Python file."""
+_NAMING_CODE = ("--code", "--data", "--model")
+"""The beginnings of a course's options after which a Python file is a value, and no script."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 _NODES = ("node", "host", "join", "client", "serve", "relay", "flower host", "flower join")
@@ -119,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if name == "--version":
         sys.stdout.write(f"p2pfl {p2pfl.__version__}\n")
         return Exit.DONE
-    command = _OF_SCRIPTS[name] if name in _OF_SCRIPTS and _names_script(rest) else COMMANDS.get(name)
+    command = _OF_SCRIPTS[name] if name in _OF_SCRIPTS and _names_script(name, rest) else COMMANDS.get(name)
     try:
         if command is None:
             raise UserError(f"there is no command {name!r}; {_advice(name)}")
@@ -148,11 +150,13 @@ def _needing_packages(name: str) -> Iterator[None]:
         raise UserError(f"p2pfl {name} needs {error.name}; install p2pfl with all its dependencies") from error
 
 
-def _names_script(arguments: list[str]) -> bool:
-    """Whether a Python file is the first argument, or the command has an option that only a script has."""
+def _names_script(command: str, arguments: list[str]) -> bool:
+    """Whether a Python file stands where a script can, or the command has an option that only a script has."""
     if "-m" in arguments:
         return True
     files = [place for place, each in enumerate(arguments) if each.lower().endswith(".py") and each[0] != "-"]
+    if command == "node":  # an image has its options first, and its user appends the script
+        return any(place == 0 or not arguments[place - 1].startswith(_NAMING_CODE) for place in files)
     return 0 in files or (bool(files) and "--nodes" in arguments)
 
 

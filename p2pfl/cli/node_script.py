@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
-from p2pfl.script.places.start_up import loop_environment
+from p2pfl.script.places.start_up import log_environment, loop_environment
 from p2pfl.script.places.variables import HostSettings
 from p2pfl.script.star_and_ring.options import with_course_settings
-from p2pfl.terminal.options import Hidden, Positional, ScriptArguments, with_values
+from p2pfl.terminal.options import Flat, Hidden, Positional, ScriptArguments, with_values
 from p2pfl.terminal.script_file import python_words
+from p2pfl.terminal.shared_options import LogOptions
 
 __all__ = ["node_script_command"]
 
@@ -25,6 +26,7 @@ class ScriptHostOptions(HostSettings):
     """The Python file, which enters a p2pfl.Group, or -m and a module such as package.train."""
     arguments: ScriptArguments = ()
     """For the script. If one begins with a hyphen, they come last, after --."""
+    logs: Flat[LogOptions] = field(default_factory=LogOptions)
     is_module: Hidden[bool] = False
     """Whether -m precedes the script."""
 
@@ -39,4 +41,7 @@ def node_script_command(arguments: list[str]) -> NoReturn:
 
         check_file(options.course.expanduser(), settings)
     command = [sys.executable, *script, *options.arguments]
-    os.execve(sys.executable, command, {**os.environ, **options.environment, **loop_environment()})
+    variables = {**os.environ, **options.environment, **loop_environment()}
+    if options.logs != LogOptions():  # otherwise the script sets up its own log, or has Python's
+        variables |= log_environment(options.logs)
+    os.execve(sys.executable, command, variables)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from typing import NoReturn
 
 from p2pfl.terminal.exit_codes import Exit
 
-__all__ = ["exit_on_sigterm", "exits_on_sigterm"]
+__all__ = ["exit_on_dropped_sigterm", "exit_on_sigterm", "exits_on_sigterm"]
 
 
 def exit_on_sigterm() -> None:
@@ -18,6 +19,13 @@ def exit_on_sigterm() -> None:
     peer to say goodbye to, and its files survive an end at any moment.
     """
     signal.signal(signal.SIGTERM, _exit)
+
+
+def exit_on_dropped_sigterm() -> None:
+    """Let SIGTERM end a script in process 1 of a container as it does elsewhere, with the code that a shell shows."""
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        with suppress(ValueError):  # only the main thread has signals
+            signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
 
 
 def exits_on_sigterm() -> bool:

@@ -82,7 +82,7 @@ def given_options(
                 unknown.append(word)
                 continue
             option = named[name]
-            found = _value(option, name, [value] if equals else [], words, has_arguments=bool(places))
+            found = _value(option, name, [value] if equals else [], words, places)
             given[option.path] = (*given.get(option.path, ()), *found) if "repeated" in option.marks else found
     if second is not None:
         given[second.path] = tuple(unknown)
@@ -134,15 +134,19 @@ def _place(word: str, places: deque[Option], given: Given, unknown: list[str]) -
         given[option.path] = _checked(option, [word])
 
 
-def _value(option: Option, name: str, joined: list[str], words: deque[str], *, has_arguments: bool) -> Any:
-    """Take the value of an option from the next words. `joined`: the value after `=`, if there is one."""
+def _value(option: Option, name: str, joined: list[str], words: deque[str], places: deque[Option]) -> Any:
+    """Take the value of an option from the next words. `joined`: the value after `=`. `places`: the free arguments."""
+    has_arguments = bool(places)
     if option.hint is bool or name != option.name:
         for word in joined or [each for each in list(words)[:1] if each.lower() in _TRUTHS and not has_arguments]:
             right = name if word.lower() != "false" else option.negative
             raise ConfigError(f"{name} is a switch, and takes no value; write {right} without {word}")
         return name == option.name
     takes_one = all(get_origin(each) in (None, Literal) for each in alternatives(option.hint))
-    values = joined if joined and (takes_one or has_arguments) else joined + _taken(words, 1 if takes_one else None)
+    most = 1 if takes_one else None
+    if not takes_one and has_arguments and places[0].field == "script":  # in `--peers a b train.py`, it is no peer
+        most = next((place for place, word in enumerate(words) if word.lower().endswith(".py")), None)
+    values = joined if joined and (takes_one or has_arguments) else joined + _taken(words, most)
     if option.is_switch and not values:
         return True
     missing = f"missing value for argument '{name}'; write {name} {placeholder(option.hint)}"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from typing import Literal
 
 from p2pfl.terminal.options import Repeated
 
-__all__ = ["CodeOptions", "GoalOptions", "WorldOptions"]
+__all__ = ["CodeOptions", "GoalOptions", "LogOptions", "WorldOptions"]
+
+Level = Literal["auto", "debug", "info", "warning", "error"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +31,24 @@ class GoalOptions:
     """Which value is best; auto: the lowest for a loss, else the highest. For a group, only if the name shows it."""
     target: float = 0.0
     """Compare how soon the runs reach this value of the metric; 0: a value that they do reach."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogOptions:
+    """Choose the format and the level of the log on stderr."""
+
+    log: Literal["text", "json"] = "text"
+    """json: one JSON object per line on stderr, including the node's events. stdout then has only what a script
+    prints, or the rows of --json."""
+    log_level: Level = "auto"
+    """The lowest level that is logged. auto: warning, or info with --log json."""
+
+    @property
+    def level(self) -> int:
+        """The level as a number of the module logging."""
+        if self.log_level == "auto":
+            return logging.INFO if self.log == "json" else logging.WARNING
+        return logging.getLevelNamesMapping()[self.log_level.upper()]
 
 
 @dataclass(frozen=True, slots=True)

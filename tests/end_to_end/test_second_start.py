@@ -126,8 +126,8 @@ def end_of(process):
     return process.returncode, output
 
 
-def check_stop(code, output):
-    assert code == 1 and "train nothing" in output and 'accept="changed_run"' in output, output
+def check_stop(code, output, expected=1):
+    assert code == expected and "train nothing" in output and 'accept="changed_run"' in output, output
     assert not scores_in(output)
 
 
@@ -169,7 +169,7 @@ def test_the_same_command_finishes_five_folds_and_then_repeats_nothing(project, 
     for code, output in map(end_of, servers):
         assert code == 0, output
     for process in [*project.server(), *(project.site(command, index) for index in range(SITES))]:
-        check_stop(*end_of(process))
+        check_stop(*end_of(process), 2 if "p2pfl.node" in process.args else 1)
 
 
 @pytest.mark.costly

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from p2pfl.cli.main import main
+from p2pfl.cli.node_script import ScriptHostOptions
 from p2pfl.cli.serve import ServeOptions
 from p2pfl.course.hosting.node_process.network_access import new_invitation
 from p2pfl.course.hosting.options import host_command
@@ -29,6 +30,7 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.studies.sites.site_file import read_site_file
 from p2pfl.terminal.exit_codes import Exit
+from p2pfl.terminal.parser import parse
 from tests.node.kit import make
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
@@ -68,17 +70,25 @@ def read_unit(name: str) -> ConfigParser:
     return parser
 
 
+def script_options(arguments: list[str]) -> ScriptHostOptions:
+    return parse(ScriptHostOptions, arguments, "p2pfl node")
+
+
+def as_course_among_peers(arguments: list[str]) -> list[str]:
+    """The command with the changes that the README names."""
+    course = [f"--course={ROOT / 'examples' / 'peers.toml'}", "--topology.n=3"]
+    return [*(each for each in arguments if not each.endswith("train.py")), *course]
+
+
 # -- systemd -----------------------------------------------------------------------------------------------------------
 
 
 def test_the_unit_starts_a_node_of_this_version() -> None:
     program, command, *arguments = shlex.split(read_unit("p2pfl-node.service")["Service"]["ExecStart"])
     assert (Path(program).name, command) == ("p2pfl", "node")
-    options, course, data = host_command(arguments)
-    assert options.peers
-    assert options.monitor.metrics_listen.startswith(":")  # this host only
-    assert course is None
-    assert data.source
+    assert script_options(arguments).metrics_listen.startswith(":")  # this host only
+    options, course, _ = host_command(as_course_among_peers(arguments))
+    assert len(options.peers) == course.topology.n
 
 
 def test_the_unit_starts_a_site_of_this_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,29 +232,26 @@ def test_the_health_check_goes_by_the_status(answer: int, left_with: int, monkey
     assert asked == [("127.0.0.1", port), ("GET", "/healthz")]
 
 
-def test_compose_has_a_coordinator_and_clients_of_this_version() -> None:
+def compose_command(name: str) -> list[str]:
+    service = yaml_of("compose.yaml")["services"][name]
+    return [word.replace("$$", "$") for word in (*service["entrypoint"], *service["command"])]
+
+
+def test_compose_has_three_peers_for_a_script_or_a_course() -> None:
     services = yaml_of("compose.yaml")["services"]
-    assert sorted(services) == ["coordinator", "key", "north", "south"]
-    names = []
-    for name, service in services.items():
-        if name == "key":
-            continue
-        mounted = {target: source for source, target, *_ in (volume.split(":") for volume in service["volumes"])}
-        arguments = [*listed("ENTRYPOINT")[2:], *service["command"]]
-        here = [_found_here(argument, mounted) for argument in arguments]
-        options, course, _ = host_command(here)
-        names.append(options.name)
-        assert (course is not None) is (name == "coordinator")
-        if course is not None:
-            assert course.topology.n == len(services) - 1
-            assert options.listen
-        else:
-            assert [peer.partition(":")[0] for peer in options.peers] == ["coordinator"]
-        assert options.network_key is not None
-        assert str(options.network_key.parent) in mounted
+    names = ["north", "south", "east"]
+    assert [*services] == ["key", *names]
+    for name in names:
+        mounted = {target: source for source, target, *_ in (each.split(":") for each in services[name]["volumes"])}
+        command = compose_command(name)
+        arguments = command[command.index("node") + 1 :]
+        assert mounted[str(script_options(arguments).script)] == "../train.py"
+        for options in script_options(arguments), host_command(as_course_among_peers(arguments))[0]:
+            assert options.name == name
+            assert options.peers == tuple(f"{each}:7700" for each in names)
+            assert str(options.network_key.parent) in mounted
         assert mounted["/var/lib/p2pfl"] == name
-        assert service["cap_drop"] == ["ALL"]
-    assert names == ["coordinator", "north", "south"]
+        assert services[name]["cap_drop"] == ["ALL"]
 
 
 def _found_here(argument: str, mounted: dict[str, str]) -> str:
@@ -292,7 +299,9 @@ def container(role: str) -> Any:
 def test_a_client_in_kubernetes_only_dials_the_hubs_service() -> None:
     course = {"/etc/p2pfl/course.toml": "../digits.toml"}
     hub = host_command([_found_here(argument, course) for argument in container("hub")["args"]])[0]
-    client = host_command(container("client")["args"])[0]
+    *options, script = container("client")["args"]
+    assert script.endswith("train.py")
+    client = host_command([_found_here(argument, course) for argument in options])[0]
     service, objects = manifests("hub")["Service"], manifests("client")
     port = service["spec"]["ports"][0]["port"]
     assert hub.listen == (f"0.0.0.0:{port}",)

@@ -30,7 +30,7 @@ from p2pfl.node.run_links import ANY_RUN
 from p2pfl.node.settings import NodeSettings
 from p2pfl.terminal.console import Display, table
 from p2pfl.terminal.exit_codes import Exit
-from p2pfl.terminal.options import Flat
+from p2pfl.terminal.options import Flat, Repeated
 from p2pfl.terminal.parser import parse
 
 __all__ = ["DoctorOptions", "check_links", "diagnose", "doctor_command", "report"]
@@ -45,7 +45,7 @@ class DoctorOptions:
     Use the --identity of this host's node while that node is not running, to see which peers trust it.
     """
 
-    peers: tuple[str, ...] = ()
+    peers: Repeated[str] = ()
     """Addresses to test, such as hub:7700. By default, that of the invitation which you used last in this folder."""
     all: bool = False
     """Also test the nodes that these peers know."""

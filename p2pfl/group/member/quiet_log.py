@@ -99,7 +99,7 @@ class QuietLog(Observer):
         if isinstance(event, Note):
             log_note(log, event)
         elif log.isEnabledFor(level):
-            log_line(log, level, without_ids(event, self._node.members))
+            log_line(log, level, without_ids(event, self._node.members), event=type(event).__name__)
         elif isinstance(event, ModelShared) and self._is_terminal and not log.hasHandlers():
             sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
 

@@ -40,6 +40,7 @@ async def serving(
     """Serve the pages during the block; see `watched`."""
     transport = board.node.transport
     async with _MemberMonitor(board, options, is_proxied=is_proxied) as monitor, monitor.up():
+        monitor.note_address()
         if not (owns_port and isinstance(transport, WebSocketTransport)):
             yield
             return

@@ -21,9 +21,10 @@ from p2pfl.journal.sent import SentItem
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.web.pages import Page, PagePort, Pages, is_loopback
 from p2pfl.node.diagnostics.loop_lag import LoopLag
+from p2pfl.node.events import Note
 from p2pfl.node.node import Node
 
-__all__ = ["STUCK_SECONDS", "NodeMonitor"]
+__all__ = ["STUCK_SECONDS", "NodeMonitor", "live_page_line"]
 
 STUCK_SECONDS = 5.0  # peers close a link that is silent for so long
 _LATELY_SECONDS = 15.0  # for so long after such a delay, the node is reported as stuck
@@ -65,6 +66,7 @@ class NodeMonitor:
         """The pages for the node's own port."""
         self.port: PagePort | None = None  # the separate port of the pages, while it is open
         self._listen = _parsed(options.metrics_listen)
+        self._has_token = bool(token)
         self._makers = makers
         self._node = node
         self._status, self._reason = "starting", ""
@@ -106,6 +108,12 @@ class NodeMonitor:
         """The URL of the separate port of the pages; empty if there is none."""
         return "" if self.port is None else self.port.address
 
+    def note_address(self) -> None:
+        """Name the live page on the separate port, if there is one. A script shows notes, and no other output."""
+        if self.where:
+            port = parse_address(self.where.removeprefix("http://"))
+            self._node.emit(Note(live_page_line(port.host, port, has_token=self._has_token)))
+
     def _more_health(self) -> dict[str, object]:
         """Further entries of /healthz, for a subclass."""
         return {}
@@ -132,6 +140,13 @@ class NodeMonitor:
 
     def __repr__(self) -> str:
         return f"<Monitor of {self._node.name}: {self._status}{f', {self.port}' if self.port else ''}>"
+
+
+def live_page_line(bound: str, port: Address, *, has_token: bool) -> str:
+    """The line with the URL of the live page on a port that is `bound` to a host."""
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
+    query = "?token=TOKEN" if has_token else ""
+    return f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}"
 
 
 def _parsed(address: str) -> Address | None:

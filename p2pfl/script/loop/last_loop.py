@@ -29,7 +29,13 @@ class LastLoop:
             raise UserError("another loop of rounds is under way; end it first, or pass both models as a list")
         if self._rounds is not None:
             self._rounds.tell_of_dropped()
+            self._rounds.stop_watching_task()
         self._rounds = rounds
+
+    @property
+    def round(self) -> int:
+        """The last round that this loop has begun, from 1; 0 before."""
+        return 0 if self._rounds is None else self._rounds.last_begun
 
     def watching[TreeT](
         self, asked: TreeCall[TreeT], read: Callable[[], FlatTree[Any]] | None = None
@@ -63,6 +69,7 @@ class LastLoop:
             if rounds.failure is not None:
                 log.error("the task with the loop of rounds has failed; a restart resumes it", exc_info=rounds.failure)
         rounds.close()
+        rounds.stop_watching_task()
         if error is None:
             rounds.tell_of_dropped()
         return error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 __all__ = ["LoopTask"]
@@ -14,12 +15,26 @@ class LoopTask:
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = None
         self._was_cancelled = False  # when the loop ended
+        self._on_end: Callable[[], None] | None = None
 
     def note_current(self) -> None:
         self._task = asyncio.current_task()
 
     def note_end(self) -> None:
         self._was_cancelled = self._task is not None and self._task.cancelling() > 0
+
+    def watch(self, on_end: Callable[[], None]) -> None:
+        """Call `on_end` when the task ends. That of a blocking script ends with each step, which does not count."""
+        self._on_end = on_end
+        if self._task is not None and (not self._task.done() or self.failure is not None):
+            self._task.add_done_callback(self._tell_end)
+
+    def stop_watching(self) -> None:
+        self._on_end = None
+
+    def _tell_end(self, task: asyncio.Task[Any]) -> None:
+        if self._on_end is not None:
+            self._on_end()
 
     @property
     def failure(self) -> BaseException | None:

@@ -553,6 +553,16 @@ class GroupRounds[ModelT]:
             self._finishing = self._round.number
             await self._backend.finish(self._round.number + 1)
         self._is_finished = True
+        self.stop_watching_task()
+
+    def stop_watching_task(self) -> None:
+        """From now on, /healthz does not fail when the task of this loop ends."""
+        self._task.stop_watching()
+
+    @property
+    def last_begun(self) -> int:
+        """The last round that the script has got, from 1; 0 before."""
+        return 0 if self._round is None else self._round.number + 1
 
     def close(self) -> None:
         """End the loop, and load the last common state."""
@@ -570,8 +580,9 @@ class GroupRounds[ModelT]:
         self._enter(LoopClosed(was_entered=was_entered))
         self._task.note_end()
         self._backend.close(was_entered=was_entered)
-        if self._settings.is_endless and not self._is_finished:  # here, an error in the script looks like `break`
-            self._emit(HealthChanged("the loop of rounds has ended before its run"))
+        if self._settings.is_endless and not self._is_finished:
+            # Here, an error looks like `break`. A task that goes on has other work, such as an evaluation.
+            self._task.watch(lambda: self._emit(HealthChanged("the loop of rounds has ended before its run")))
         if was_entered:  # otherwise there is no global model, and the script keeps its own
             self._tell_counts()
             self._load_last_model(phase)

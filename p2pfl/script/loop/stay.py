@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from p2pfl.course.hosting.node_process.logs import add_to_json_lines
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
 from p2pfl.errors import PolicyError, UserError, require
 from p2pfl.group.member.site import GroupOptions
@@ -243,6 +244,8 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
     async def open(self) -> None:
         with advice_in_arguments(self._options):
             await self._open_site()
+        node = self.node
+        add_to_json_lines(lambda: {"node": node.id, "seat": node.seat, "round": self._loop.round})
         await self._stack.enter_async_context(self._roles.on(self.node))
         self._admission = asyncio.create_task(self._be_admitted())
         self._admission.add_done_callback(self._note_admission)

@@ -6,6 +6,7 @@ All other errors keep their tracebacks, and so does a program that only imports 
 
 from __future__ import annotations
 
+import logging
 import sys
 import traceback
 from pathlib import Path
@@ -13,6 +14,7 @@ from types import TracebackType
 
 from p2pfl.errors import CourseError, JournalError, ListenFailed, MethodFailed, P2pflError, UserError
 from p2pfl.system.users_code import is_users_file
+from p2pfl.terminal.exit_codes import exit_of
 
 __all__ = ["refusal_line", "show_refusals_as_lines"]
 
@@ -28,15 +30,20 @@ def refusal_line(error: BaseException) -> str:
     return "\n".join([f"{place}error: {error}", *getattr(error, "__notes__", ())])
 
 
-def show_refusals_as_lines() -> None:
-    """Replace the traceback of a refusal that ends this process. The exit code stays Python's own."""
+def show_refusals_as_lines(*, is_logged: bool) -> None:
+    """Replace the traceback of a refusal that ends this process. `is_logged`: whether all errors go to the log."""
     usual_hook = sys.excepthook
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if line := refusal_line(error):
+        line = refusal_line(error)
+        if is_logged:
+            logging.getLogger("p2pfl.app").error("%s", line or repr(error), exc_info=None if line else error)
+        elif line:
             sys.stderr.write(f"{line}\n")
         else:
             usual_hook(kind, error, trace)
+        if line and isinstance(error, P2pflError):
+            sys.exit(exit_of(error))  # a service manager must not repeat a mistake, such as starting a finished run
 
     sys.excepthook = show
 

@@ -13,6 +13,7 @@ import msgspec
 from p2pfl.course.runs.tracker_processes import TrackerName, check_trackers
 from p2pfl.crypto.identity import written_id
 from p2pfl.errors import ConfigError, require
+from p2pfl.terminal.options import Repeated
 
 __all__ = ["COURSE_TABLES", "USUAL_FOLDER", "HostSettings", "TopologyChoice", "option_of", "variable_of"]
 
@@ -48,7 +49,7 @@ class TopologyChoice:
 class HostSettings(TopologyChoice):
     """They stand for the arguments of `Group`. An empty one is not given."""
 
-    peers: tuple[str, ...] = ()
+    peers: Repeated[str] = ()
     """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index.
     With a server: its address alone."""
     name: str = ""
@@ -59,7 +60,7 @@ class HostSettings(TopologyChoice):
     """This host's address, or a port such as :7700; by default its port in --peers."""
     advertise: tuple[str, ...] = ()
     """The address at which others reach this host through a proxy, if that is not in --peers."""
-    relay: tuple[str, ...] = ()
+    relay: Repeated[str] = ()
     """Addresses at which `p2pfl relay` runs."""
     dial_only: bool = False
     """Open no port."""

@@ -90,6 +90,7 @@ class GuestProcess(NodeProcess):
                 await held.enter_async_context(self._monitor)
             await held.enter_async_context(node)
             await held.enter_async_context(self._monitor.up())
+            self._monitor.note_address()
             await held.enter_async_context(interrupted_by(self._stopped))
             for address in self._options.peers:
                 node.dialler.want_address(address)

@@ -8,8 +8,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
+from p2pfl.course.hosting.node_process.logs import add_to_json_lines
 from p2pfl.errors import CourseError, require
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.host.monitoring.progress import CourseProgress
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.loop.argument_words import advice_in_arguments
 from p2pfl.script.loop.group_roles import GroupRoles
@@ -54,6 +56,9 @@ async def _serve(given: GroupOptions) -> None:
 
 @asynccontextmanager
 async def _with_own_roles(given: GroupOptions, seat: ScriptSeat) -> AsyncIterator[None]:
+    progress = CourseProgress()
+    seat.node.observe(progress)
+    add_to_json_lines(lambda: {"node": seat.node.id, "seat": seat.node.seat, "round": progress.round})
     seat.is_own_program = True
     seat.meeting.hear_patience(given.patience)
     seat.node.members.index_of = Neighbours(seat.meeting).index_of

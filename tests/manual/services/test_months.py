@@ -45,7 +45,8 @@ class Services:
         if self.topology == "star":
             where = f'peers="127.0.0.1:{self.ports["hub"]}", topology="star", sites=4'
         write(folder, "learner.py")
-        write(folder, "main.py", (HOSTS_LINE, f"HOSTS = {hosts}"), ("peers=HOSTS", f"{where}, seconds=0.02"))
+        too_wide = ("le=100", "le=1e300")  # so that a row can overflow
+        write(folder, "main.py", too_wide, (HOSTS_LINE, f"HOSTS = {hosts}"), ("peers=HOSTS", f"{where}, seconds=0.02"))
         write(folder, "server.py", (":7700", f"127.0.0.1:{self.ports['hub']}"))
         if not (folder / "network.key").exists():
             self.key.save(folder / "network.key")
@@ -188,7 +189,8 @@ async def live_through(services, share):
     await services.train(share, *SITES)
     assert not services.complaints()
 
-    assert (await services.ask("north", "/rows?x=nan&y=0&label=1", "POST"))[0] == 200
+    for value, status in ("nan", 422), ("inf", 422), ("1e300", 200):
+        assert (await services.ask("north", f"/rows?x={value}&y=0&label=1", "POST"))[0] == status
     await services.train(share, *SITES)
     assert "skips round" in services.output("north")
 

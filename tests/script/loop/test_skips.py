@@ -466,7 +466,7 @@ async def test_health_fails_after_three_bad_updates_and_after_an_error(topology)
     async def program(group):
         is_watched = group.node.id == where.nodes[0].id
         with suppress(KeyError):
-            await train(group, is_watched)
+            await asyncio.create_task(train(group, is_watched))
         if is_watched:
             await ask()
             raise PolicyError("the test is over")
@@ -477,6 +477,33 @@ async def test_health_fails_after_three_bad_updates_and_after_an_error(topology)
             await whole_run(where, topology, program, options.__getitem__)
     assert raised.group_contains(PolicyError)
     assert codes == [200] * 7 + [503, 503, 200, 503]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("then", "is_failing"), [("nothing", True), ("finish", False), ("loop", False)])
+async def test_break_is_healthy_until_its_task_ends(then, is_failing):
+    def problems():
+        return [event.problem for event in hosts.told(HealthChanged) if event.problem]
+
+    async def work(group):
+        async for round in group.rounds(np.zeros(2, np.float32)):
+            await round.average()
+            break
+        await asyncio.sleep(60)  # an evaluation
+        assert not problems()
+        if then == "finish":
+            await group.finish()
+        if then == "loop":
+            async for round in group.rounds(np.zeros(2, np.float32), 1):
+                await round.average()
+
+    async def program(group, number):
+        await asyncio.create_task(work(group))
+        await asyncio.sleep(1)
+        assert bool(problems()) == is_failing
+
+    hosts = Hosts(1, masked=False)
+    succeeded(await hosts.run(program))
 
 
 @pytest.mark.costly

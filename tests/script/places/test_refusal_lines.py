@@ -49,7 +49,7 @@ def test_only_a_command_shortens_a_refusal(tmp_path, command, script, has_traceb
     (tmp_path / "train.py").write_text(script)
     done = subprocess.run([sys.executable, *command.split()], cwd=tmp_path, capture_output=True, text=True, check=False)
     said = done.stdout + done.stderr
-    assert done.returncode == 1
+    assert done.returncode == (2 if command == ON_HOST and script == REFUSED else 1)
     assert ("Traceback" in said) == has_traceback, said
     assert ("train.py:2: error: patience" in said) != has_traceback, said
 

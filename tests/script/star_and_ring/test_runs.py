@@ -186,7 +186,7 @@ def test_a_restarted_server_waits_for_a_restarted_site_that_is_linked_but_not_ye
 def test_an_abandoned_run_gives_way_to_another_and_resumes_later(star, capsys):
     star.server("--stay")
     sites = star.held_sites("a", "a")
-    assert codes(star.site(2, "typo")) == [1] and "same --run" in logs("site-2")
+    assert codes(star.site(2, "typo")) == [2] and "same --run" in logs("site-2")
     kill(*sites)
     sites = star.held_sites("bb", "bb")
     kill(*sites)
@@ -215,7 +215,7 @@ def test_the_advice_for_a_lost_folder_works(star):
 
     rmtree("state-1")
     server = star.server()
-    assert codes(star.site(1, "a")) == [1] and "has finished" in logs("site-1") and "another --run" in logs("site-1")
+    assert codes(star.site(1, "a")) == [2] and "has finished" in logs("site-1") and "another --run" in logs("site-1")
     check(star.sites("a", "--run", "again"), "a")
     assert codes(server) == [0] and set(stored()) == {"a", "again.a"}
 
@@ -238,7 +238,7 @@ def test_fresh_sets_an_unfinished_run_aside_only_if_no_site_is_in_it(star):
     rmtree("state-0")
     Path("kept-0").rename("state-0")
     star.server()
-    assert codes(star.site(0, "a")) == [1] and "set it aside" in logs("site-0")
+    assert codes(star.site(0, "a")) == [2] and "set it aside" in logs("site-0")
 
 
 @pytest.mark.costly

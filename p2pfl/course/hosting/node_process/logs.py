@@ -5,9 +5,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Literal, Self
+from typing import Self
 
 import orjson
 
@@ -18,30 +17,12 @@ from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
+from p2pfl.terminal.shared_options import LogOptions
 from p2pfl.text import log_line, one_line, printable
 
-__all__ = ["JsonLines", "LogOptions", "NodeLog", "StderrLog", "TextLines"]
+__all__ = ["JsonLines", "NodeLog", "StderrLog", "TextLines", "add_to_json_lines"]
 
 Fields = Callable[[], Mapping[str, object]]
-Level = Literal["auto", "debug", "info", "warning", "error"]
-
-
-@dataclass(frozen=True, slots=True)
-class LogOptions:
-    """Choose the format and the level of the log on stderr."""
-
-    log: Literal["text", "json"] = "text"
-    """json: one JSON object per line on stderr, including the node's events. stdout is then empty, unless --json is
-    given."""
-    log_level: Level = "auto"
-    """The lowest level that is logged. auto: warning, or info with --log json."""
-
-    @property
-    def level(self) -> int:
-        """The level as a number of the module logging."""
-        if self.log_level == "auto":
-            return logging.INFO if self.log == "json" else logging.WARNING
-        return logging.getLevelNamesMapping()[self.log_level.upper()]
 
 
 class JsonLines(logging.Formatter):
@@ -120,6 +101,13 @@ class StderrLog:
         if self._json is not None:
             logging.getLogger("p2pfl.app").error("%s", error)
         return self._json is not None
+
+
+def add_to_json_lines(fields: Fields) -> None:
+    """Add these fields to every line from now on, if a command has given this process a log in JSON."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler.formatter, JsonLines):
+            handler.formatter.fields = fields
 
 
 class NodeLog(Observer):

@@ -36,6 +36,7 @@ from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.isolation_timeout import isolated
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.link_options import TransportType, own_identity
+from p2pfl.host.monitoring.monitor import live_page_line
 from p2pfl.link.address import Address, parse_address
 from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
@@ -122,7 +123,9 @@ class NodeProcess:
                     if not self.is_introduced:
                         self.display.line(f"peer id {node.id}")
                     self.display.row("node", id=node.id, addresses=node.addresses, metrics=self._monitor.where)
-                    if self._monitor.where:
+                    if isinstance(self.display, LoggedDisplay):
+                        self._monitor.note_address()
+                    elif self._monitor.where:
                         port = parse_address(self._monitor.where.removeprefix("http://"))
                         self._tell_of_page(port.host, port, allowed=True)
                     async with narrator.telling(), self._guarded(node):
@@ -167,10 +170,9 @@ class NodeProcess:
 
     def _tell_of_page(self, bound: str, port: Address, *, allowed: bool) -> None:
         """Print the URL of the live page on a port that is `bound` to a host. `allowed`: this host may open it."""
-        query = "?token=TOKEN" if self._options.monitor.live_token else ""
-        if (allowed or query) and not self.is_introduced:
-            host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
-            self.display.line(f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}")
+        has_token = self._options.monitor.live_token is not None
+        if (allowed or has_token) and not self.is_introduced:
+            self.display.line(live_page_line(bound, port, has_token=has_token))
 
 
 def _addresses(options: ProcessOptions) -> HostAddresses:

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.course.hosting.node_process.logs import LogOptions
 from p2pfl.course.runs.tracker_processes import TrackerName, check_trackers
 from p2pfl.errors import require
 from p2pfl.host.link_options import IdentityOptions
@@ -15,7 +14,8 @@ from p2pfl.node.credentials.invitation import network_secret
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
-from p2pfl.terminal.options import Flat
+from p2pfl.terminal.options import Flat, Repeated
+from p2pfl.terminal.shared_options import LogOptions
 
 __all__ = ["ProcessOptions", "SiteOptions"]
 
@@ -35,10 +35,10 @@ class ProcessOptions(IdentityOptions):
     hole_punching: bool = field(default=True, kw_only=True)
     """Try to replace relayed links by direct ones through NAT. The other end then learns this host's outside
     address."""
-    peers: tuple[str, ...] = ()
+    peers: Repeated[str] = ()
     """Addresses of nodes to connect to, such as hub:7700. One is enough: it tells this node about the others. Hosts
     that all have the course file can share one list of all their addresses; a majority of it begins the run."""
-    relay: tuple[str, ...] = field(default=(), kw_only=True)
+    relay: Repeated[str] = field(default=(), kw_only=True)
     """Addresses at which `p2pfl relay` runs. Nodes find and reach each other there, so none needs a public address.
     This node's invitations name them. A node also uses those of its own invitation."""
     discover: bool = field(default=False, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from p2pfl.errors import P2pflError
 from p2pfl.node.node import Node
@@ -14,7 +14,12 @@ from p2pfl.node.peer import Peer
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["STEERED_END", "MadeMean", "Steering", "WatchedSteps", "note_mean", "run_steered", "steering_of"]
+    from p2pfl.learn.arrays import Floats
+
+__all__ = [
+    "STEERED_END", "MadeMean", "SkipsRounds", "Steering", "WatchedSteps", "note_mean", "run_steered", "steering_of",
+    "taken_model",
+]  # fmt: skip
 
 STEERED_END = "a script has ended its loop"
 
@@ -50,8 +55,19 @@ class WatchedSteps(NamedTuple):
         return WatchedSteps(steps, way / steps, self.why_no_rate or later.why_no_rate)
 
 
+@runtime_checkable
+class SkipsRounds(Protocol):
+    """A server that obeys `Steering.skip_to`."""
+
+    params: Tensor
+
+    @property
+    def needs_only_model(self) -> bool:
+        """Whether it would then go on as if it had made those rounds."""
+
+
 async def _begin_at_once(round: int) -> None:
-    """The default of `Steering.before_round`."""
+    """The default of `Steering.before_round` and `Steering.before_training`."""
 
 
 class Steering:
@@ -62,6 +78,10 @@ class Steering:
         """Awaited before the round is committed, so that no model exists without a record of its contributors."""
         self.before_round: Callable[[int], Awaitable[None]] = _begin_at_once
         """Awaited at the start of each round. `end_after` cancels it."""
+        self.before_training: Callable[[int], Awaitable[None]] = _begin_at_once
+        """Awaited before a client does anything for a request to train. It may raise RequestOutdated."""
+        self.newer_model: tuple[int, Floats] | None = None
+        """See `skip_to`. The server clears it."""
         self.may_give_first = True
         """False while a masked script's first weights have not passed their comparison with the other sites'."""
         self.on_lost: Callable[[int], None] = lambda round: None
@@ -110,12 +130,21 @@ class Steering:
         """A later round that has begun is cancelled."""
         self._end = min(self._end, rounds)
         if self._running is not None and self._running[0] >= rounds:
+            self._cancel_round()
+
+    def skip_to(self, rounds: int, params: Floats) -> None:
+        """Let the server give up its present round, and go on from this model after so many rounds."""
+        self.newer_model = rounds, params
+        self._cancel_round()
+
+    def _cancel_round(self) -> None:
+        if self._running is not None:
             self._running[1].reschedule(asyncio.get_running_loop().time())
             self._running = None
 
     async def attempt(self, round: int, work: Callable[[], Awaitable[None]]) -> bool:
         self.is_used = True
-        if round >= self._end:
+        if round >= self._end or self.newer_model is not None:
             return False
         try:
             async with asyncio.timeout(None) as limit:
@@ -136,11 +165,21 @@ def steering_of(node: Node) -> Steering | None:
 
 
 async def run_steered(node: Node, round: int, run_round: Callable[[Node, int], Awaitable[None]]) -> bool:
-    """Run a round. Returns False if the program has ended the rounds before it."""
+    """Run a round. Returns False if the program has ended the rounds before it, or has a `taken_model`."""
     if (steering := steering_of(node)) is not None:
         return await steering.attempt(round, lambda: run_round(node, round))
     await run_round(node, round)
     return True
+
+
+def taken_model(node: Node) -> tuple[int, Floats] | None:
+    """The arguments of `Steering.skip_to`, once for each call of it."""
+    steering = steering_of(node)
+    if steering is None:
+        return None
+    newer = steering.newer_model
+    steering.newer_model = None
+    return newer
 
 
 async def note_mean(node: Node, mean: MadeMean) -> None:

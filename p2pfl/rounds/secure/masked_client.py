@@ -161,8 +161,8 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
         A request for the session that is already pledged gets the same keys again.
         """
         await self.obey(peer)
-        self._duties.check_training(request.round)
         node = peer.node
+        await self._admit_training(node, request.round)
         strategy = self._secrecy.strategy
 
         # Find the basis, and refuse a used one before any time goes into training.

@@ -357,6 +357,12 @@ class Trainer:
         else:
             await self.elected.obey(peer)
 
+    async def _admit_training(self, node: Node, round: int) -> None:
+        """Raise a P2pflError unless the course has this training, and a script may get its model."""
+        self._duties.check_training(round)
+        if (steering := steering_of(node)) is not None:
+            await steering.before_training(round)
+
     async def _model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         return sent if self.elected is None else await self.elected.model(round, sent, peer)
 
@@ -395,7 +401,7 @@ class Trainer:
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
         await self.obey(peer)
-        self._duties.check_training(request.round)
+        await self._admit_training(peer.node, request.round)
         return await self.update(peer.node, request, peer)
 
     @Evaluate.handler

@@ -324,6 +324,7 @@ class CourseLoop:
         repeated = await self._go_back()
         if repeated is not None:
             self._training = None  # It stays open, and is the next one after the repeated round.
+            self._program.repeated_round = repeated
             first = repeated
         is_lost = repeated == self.common.rounds and not self._is_replay  # Any other repeated round has its mean.
         self._report.tell(place=ScriptPlace(ScriptStage.LOOP), first_round=first, joins=False, returns_to_loss=is_lost)

@@ -26,14 +26,14 @@ from p2pfl.rounds.messages import MODEL
 from p2pfl.script.star_and_ring.meeting import ScriptMeeting
 from p2pfl.script.star_and_ring.record import RunHome
 from p2pfl.script.stored.group_model import final_vector
-from p2pfl.script.stored.last_model import LastModelFile, last_model_in
+from p2pfl.script.stored.last_model import LastModel, LastModelFile, last_model_in
 from p2pfl.sums.vectors import Vector
 from p2pfl.terminal.console import Display
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["NO_FINAL_MODEL", "FetchedModel", "ModelDesk", "ModelGiven", "final_model_in"]
+__all__ = ["NO_FINAL_MODEL", "FetchedModel", "ModelDesk", "ModelGiven", "as_tensors", "final_model_in"]
 
 NO_FINAL_MODEL = (
     "the run has finished without this site, and gives it no final model, since each site ends with one of its own; "
@@ -72,6 +72,7 @@ class ModelDesk:
         self._course = meeting.course
         self._file = LastModelFile(meeting.home.path, meeting.course.trainings)
         self._is_saved = True
+        self._held_rounds: int | None = None  # of this site's newest model; None until that is known
 
     @property
     def _is_server(self) -> bool:
@@ -84,7 +85,7 @@ class ModelDesk:
         params = next(role for role in self._node.roles if isinstance(role, HoldsModel)).params.numpy()
         if rounds and self._course.returns_means:
             self._rounds = rounds
-            self._latest = _as_tensors(params)
+            self._latest = as_tensors(params)
             self._node.notify_change()
         await self._store(rounds * self._course.trainings, params)
 
@@ -93,7 +94,22 @@ class ModelDesk:
         # Between two rounds of a hierarchy's root, the sites below each edge server have a model of their own.
         is_global = rounds % self._course.trainings == 0
         if is_global and not self._is_server:  # A server that trains has stored it, or a later one.
+            self._held_rounds = rounds
             await self._store(rounds, params)
+
+    async def held_rounds(self) -> int:
+        """The rounds in the newest global model that this site has got, also before a restart."""
+        last = await self.stored_model() if self._held_rounds is None else None
+        if self._held_rounds is None:  # A model may have come during the read.
+            self._held_rounds = 0 if last is None else last.rounds
+        return self._held_rounds
+
+    async def stored_model(self) -> LastModel | None:
+        """None also if its file is damaged. The next round replaces that."""
+        try:
+            return await asyncio.to_thread(last_model_in, self._meeting.home.path)
+        except JournalError:
+            return None
 
     async def _store(self, rounds: int, params: Floats) -> None:
         """The run goes on while the disk is full, and its folder then has an earlier model."""
@@ -174,7 +190,7 @@ class ModelDesk:
 async def final_model_in(home: RunHome) -> ModelGiven:
     """The model with which a run's course has ended, with its tensors in the order of their names."""
     arrays = await asyncio.to_thread(load_file, home.path / COURSE_RUN / "model.safetensors")
-    return ModelGiven(_as_tensors(np.concatenate([arrays[name].ravel() for name in sorted(arrays)])))
+    return ModelGiven(as_tensors(np.concatenate([arrays[name].ravel() for name in sorted(arrays)])))
 
 
 def _own_last_model(stored: StoredRun | None, code: OwnCode) -> Floats:
@@ -193,7 +209,7 @@ def _own_last_model(stored: StoredRun | None, code: OwnCode) -> Floats:
         raise CourseError("the run has finished without this site, which has no model of it; start it again") from error
 
 
-def _as_tensors(params: Floats) -> Tensors:
+def as_tensors(params: Floats) -> Tensors:
     return Tensors((TensorSpec(MODEL, "f32", (len(params),)),), (params.data,))
 
 

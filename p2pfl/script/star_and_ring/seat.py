@@ -56,6 +56,7 @@ from p2pfl.script.star_and_ring.meeting import ScriptMeeting
 from p2pfl.script.star_and_ring.messages import ScriptPlace, ScriptStage
 from p2pfl.script.star_and_ring.missed_end import EndWatch
 from p2pfl.script.star_and_ring.model_desk import NO_FINAL_MODEL, FetchedModel, ModelDesk
+from p2pfl.script.star_and_ring.newer_model import NewerModel
 from p2pfl.script.star_and_ring.record import RunHome
 from p2pfl.script.star_and_ring.referee import LoopReferee
 from p2pfl.script.star_and_ring.results import ScriptResults
@@ -135,6 +136,7 @@ class ScriptSeat:
         self.steering = Steering(self.means.note)
         self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance, self.steering)
         self.referee.advice = self.advice
+        self.newer = NewerModel(self.meeting, self.desk, self.means, self.steering, self._fail)
         self.steering.lifted_limits = course.lifted_limits
         self.steering.scales_changes = course.scales_changes
         self.steering.before_round = self._before_round
@@ -320,6 +322,12 @@ class ScriptSeat:
         if self.course.shape.waits_for_sites:
             self._open_exchange()
         self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
+        if self.course.has_server:
+            self.node.add(self.newer)
+        if self.is_server:
+            self.start(self.newer.catch_up)
+        elif self.course.has_server:
+            self.steering.before_training = self.newer.keep
         self.stop.open()  # It ends with the node, which serves only this run.
         if self.is_server and not self.course.why_no_global_model:
             await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), self.desk.own_model)
@@ -407,6 +415,7 @@ class ScriptSeat:
 
     async def _before_round(self, round: int) -> None:
         """Store and hand out the mean of the round before this one, which is committed now."""
+        await self.newer.begin_round(round)
         await self.desk.publish(round)
         # Without `hears_all`, the user wants no slow site to hold up a round.
         if round and self.course.returns_means and self.course.config().course.hears_all:

@@ -25,7 +25,7 @@ class Nodes:
         self.folder = folder
         self.options = {"topology": "star", "sites": len(SITES), "run": "first", **options}
         self.first = lambda name: np.zeros(2, np.float32)
-        self.has_local = False
+        self.local = defaultdict(list)  # by site
         self.rounds = defaultdict(list)  # by site: those that it has begun
         self.losses = defaultdict(list)
         self._network = p2pfl.MemoryNetwork(seed=1, latency_ms=20)
@@ -46,7 +46,7 @@ class Nodes:
 
     async def _train(self, group, name, model):
         index = SITES.index(name)
-        async for round in group.rounds(model, ROUNDS, local=[{"steps": 0}] if self.has_local else []):
+        async for round in group.rounds(model, ROUNDS, local=self.local[name]):
             self.rounds[name].append(round.number)
             await asyncio.sleep(TRAINING_SECONDS)
             model += 1 + index
@@ -55,10 +55,10 @@ class Nodes:
             self.losses[name].append(await group.average(10.5 + index, weight=100, name="loss"))
         return float(model[0])
 
-    async def reach(self, round):
-        """Returns while all sites train this round."""
+    async def reach(self, round, sites=SITES):
+        """Returns while these sites train this round."""
         async with asyncio.timeout(300):
-            while not all(self.rounds[name][-1:] == [round] for name in SITES):  # noqa: ASYNC110
+            while not all(self.rounds[name][-1:] == [round] for name in sites):  # noqa: ASYNC110
                 await asyncio.sleep(1)
 
     def back_up(self, name):
@@ -95,6 +95,29 @@ class Nodes:
 
     def has_any_round_fallen(self):
         return any(rounds != sorted(rounds) for rounds in self.rounds.values())
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("round", [0, 1])
+async def test_the_rounds_go_on_after_a_lost_mean_whose_site_returns_at_once(round, tmp_path, monkeypatch, caplog):
+    nodes = Nodes(tmp_path)
+    real_decide = Client.decide
+    is_revealing = asyncio.Event()
+
+    def decide(client, *arguments):
+        if nodes.rounds["west"][-1:] == [round] and not is_revealing.is_set():
+            is_revealing.set()
+        return real_decide(client, *arguments)
+
+    monkeypatch.setattr(Client, "decide", decide)
+    nodes.start("server", *SITES)
+    await is_revealing.wait()
+    await nodes.kill("west")
+    await asyncio.sleep(3)
+    nodes.start("west")
+    assert len({*await nodes.ends()}) == 1
+    assert f"the mean of round {round + 1} is lost" in caplog.text
+    assert [rounds[-1] for rounds in nodes.rounds.values()] == [ROUNDS - 1] * 4
 
 
 @pytest.mark.parametrize(
@@ -151,12 +174,12 @@ async def test_a_restored_server_with_momentum_stops_all_and_both_ways_go_on(way
         momentum = 0
         for _ in range(rounds):
             momentum = 0.5 * momentum + STEP
-            model += momentum
+            model += STEP + 0.5 * momentum  # Nesterov's
         return model
 
     def held(name):
         [model] = p2pfl.load_run(tmp_path / name).values()
-        return np.array(model)
+        return model.numpy()
 
     course = tmp_path / "star.toml"
     course.write_text('model.name = "script"\n[course]\nname = "fedavgm"\nserver_momentum = 0.5\n')
@@ -182,24 +205,22 @@ async def test_a_restored_server_with_momentum_stops_all_and_both_ways_go_on(way
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seconds", [30, 500], ids=["while the others wait", "after their end"])
-async def test_a_site_that_repeats_its_round_alone_goes_on_without_the_pooled_loss(seconds, tmp_path, caplog):
+@pytest.mark.parametrize("is_over", [False, True], ids=["while the others train", "after their end"])
+async def test_a_site_that_repeats_its_round_alone_goes_on_without_the_pooled_loss(is_over, tmp_path):
     nodes = Nodes(tmp_path, masked=False)
-    nodes.has_local = True
+    nodes.local["north"] = [{"steps": 0}]  # The others have no reason to repeat a round.
     nodes.start("server", *SITES)
     await nodes.reach(ROUNDS - 2)
-    backups = {}
-    await asyncio.sleep(TRAINING_SECONDS + 0.5)
+    await asyncio.sleep(TRAINING_SECONDS + 0.5)  # They have the mean, and have not pooled the loss.
     for name in SITES:
-        backups[name] = nodes.back_up(name)
-    for name in SITES:
-        await nodes.kill(name, backups[name])
-    for name in SITES[1:]:  # as if they had died before their updates
-        for file in (tmp_path / name).glob("**/unended-round"):
-            file.unlink()
+        await nodes.kill(name)
     nodes.start(*SITES[1:])
-    await asyncio.sleep(seconds)
+    await nodes.reach(ROUNDS - 1, SITES[1:])
+    if is_over:
+        await nodes.ends([*SITES[1:], "server"])
+        nodes.start("server")
     nodes.start("north")
-    ends = await nodes.ends()
-    assert all(isinstance(end, float) for end in ends), ends
+    north, *others = await nodes.ends()
+    assert isinstance(north, float), north
+    assert others == [north] * 3
     assert np.isnan(nodes.losses["north"][ROUNDS - 2])

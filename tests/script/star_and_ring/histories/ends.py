@@ -13,11 +13,13 @@ from tests.script.star_and_ring.histories.record import Breach, Note, is_close, 
 _NOT_FINAL = r"final model|not be the final one|training ends unfinished|was stopped after"
 _FINISHED_WITHOUT = r"has finished without this site"
 _SHORTAGE_SECONDS = 60  # for which too few sites wait, before their loops end
+CANNOT_TAKE_UP = "cannot take up"
 _ADVICE = r"(?i)start.* again|restart"
 
 
 def judge_end_of_run(record):
     yield from _judge_leavers(record)
+    yield from _judge_order(record)
     yield from _judge_length(record)
     yield from _judge_final_models(record)
 
@@ -71,7 +73,10 @@ def _judge_error(record, note):
     plan = record.plan
     faults = [fault for fault in plan.faults if fault.begin <= note.time and fault.kind != "stop"]
     disks = [fault for fault in faults if fault.kind == "disk" and note.site in fault.nodes]
-    if note.site not in plan.sites:
+    if plan.backup_round is not None and CANNOT_TAKE_UP in note.text:
+        if "needs more than that model" in note.text and not plan.column.optimizer:
+            yield Breach("a restored server stops without a cause", note)
+    elif note.site not in plan.sites:
         [start] = record.of("serves", site=note.site, start=note.start)
         if not any(fault.begin <= start.time < fault.end for fault in disks):  # a node refuses to start on a full disk
             yield Breach("a server stops", note)
@@ -80,6 +85,14 @@ def _judge_error(record, note):
         is_single = len({(fault.kind, fault.begin) for fault in faults}) <= 1  # a restart of all sites is one fault
         if is_single and not (is_split and note.kind == "refused"):
             yield Breach("error under a single fault", note)
+
+
+def _judge_order(record):
+    """No site's round falls. A restart may only repeat the round before, for its local state or its calls."""
+    for site in record.plan.sites if record.plan.column.servers == ("server",) else ():
+        for before, note in pairwise(record.of("round", site=site)):
+            if note.round < before.round - (note.start != before.start):
+                yield Breach("a site's round falls", note, f"after round {before.round}")
 
 
 def _judge_leavers(record):

@@ -28,6 +28,8 @@ class Column(NamedTuple):
     runs: tuple[int, ...] = ()
     """The numbers of runs to draw from. With any, the column has all that `_draw_series` adds, and the real server."""
     mixes_consent: bool = False
+    restores: bool = False
+    """Whether the server restores a backup, in place of the faults of `_draw_series`."""
 
     @property
     def is_masked(self):
@@ -61,6 +63,7 @@ COLUMNS |= {
     name: COLUMNS["star"]._replace(settings={"topology.family": "star", "course.name": name}, runs=(1, 1, 2))
     for name in ("fedavgm", "fedopt")
 }
+COLUMNS |= {f"{name}-restored": COLUMNS[name]._replace(runs=(1,), restores=True) for name in ("star", "fedavgm")}
 
 
 class Fault(NamedTuple):
@@ -102,6 +105,11 @@ class Plan:
     """The sites that do not consent to being left out."""
     newcomer: int | None = None
     """A site that starts after the run has begun without it."""
+    backup_round: int | None = None
+    """The server's folder is copied when a site begins this round, and put back during the first of the `faults`."""
+    victim: int | None = None
+    """A site that dies just before it would help to unmask the first mean, and is away for `victim_seconds`."""
+    victim_seconds: float = 0
 
     @property
     def consenting(self):
@@ -173,7 +181,10 @@ def draw_plan(topology, seed):
         _draw_stop(plan, rng)
     if column.mixes_consent:
         _draw_consent(plan, rng, has_newcomer=role == "newcomer")
-    if column.runs:
+    if column.restores:
+        _draw_restore(plan, rng)
+        fault_count = rng.choices(range(2), [3, 1])[0]
+    elif column.runs:
         _draw_series(plan, rng)
         fault_count = rng.choices(range(3), [3, 3, 1])[0]  # beside the one that a series mostly has
     else:
@@ -210,6 +221,21 @@ def _draw_series(plan, rng):
     if plan.column.optimizer and rng.random() < 0.5:  # only after a first step has the server a state to lose
         begin = _draw_time(plan, rng, earliest=0.3)
         _add(plan, Fault("kill", (-1,), begin, begin + rng.choice(OUTAGE_SECONDS)))
+
+
+def _draw_restore(plan, rng):
+    """In half of the histories, a site also dies within the first mean, which is then mostly lost."""
+    plan.backup_round = rng.choice([0, 0, 1])
+    begin = _draw_time(plan, rng, earliest=0.5)
+    if rng.random() < 0.5:
+        plan.victim = rng.choice(sorted(plan.weighted))
+        plan.victim_seconds = rng.choice(OUTAGE_SECONDS[:4])
+        begin += plan.victim_seconds + plan.column.round_seconds  # the lost round is made again
+    _add(plan, Fault("kill", (-1,), begin, begin + rng.choice(OUTAGE_SECONDS)))
+
+
+def kill_victim(plan, time):
+    _add(plan, Fault("kill", (plan.victim,), time, time + plan.victim_seconds))
 
 
 def _draw_missed_end(plan, rng):

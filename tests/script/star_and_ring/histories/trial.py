@@ -6,10 +6,12 @@ import gc
 import logging
 import os
 import re
+import shutil
 import traceback
 from collections import Counter
 from contextlib import ExitStack, suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -25,10 +27,10 @@ from p2pfl.script.simulation.wiring import signer_of
 from p2pfl.sums.protocols.secagg_client import Client
 from tests.script.star_and_ring.histories.absences import judge_absences
 from tests.script.star_and_ring.histories.calls import judge_calls
-from tests.script.star_and_ring.histories.ends import judge_end_of_run, judge_ends
+from tests.script.star_and_ring.histories.ends import CANNOT_TAKE_UP, judge_end_of_run, judge_ends
 from tests.script.star_and_ring.histories.means import judge_means
 from tests.script.star_and_ring.histories.optimizers import judge_parameter
-from tests.script.star_and_ring.histories.plan import LATENCY_SECONDS, Fault, draw_plan
+from tests.script.star_and_ring.histories.plan import LATENCY_SECONDS, Fault, draw_plan, kill_victim
 from tests.script.star_and_ring.histories.record import Note, Record
 from tests.script.star_and_ring.histories.returns import judge_returns
 from tests.script.star_and_ring.histories.script import Script
@@ -60,6 +62,8 @@ def judge(record):
 
 class Trial:
     def __init__(self, plan):
+        if plan.victim is not None:
+            kill_victim(plan, _first_unmasking(plan) - LATENCY_SECONDS / 2)
         self._plan = plan
         self._record = Record(deepcopy(plan))  # its faults will also have the stops after errors
         self._ids = {node: signer_of(plan.seed, node).peer_id for node in plan.nodes}
@@ -69,11 +73,14 @@ class Trial:
         self._starts = Counter()  # by node
         self._runs = Counter()  # by site: the one that its script is in
         self._is_started_by_hand = {site: asyncio.Event() for site in plan.sites}
+        self._backups = None  # the server's, in a history that restores one
         self._waits = {}  # by site: a function that says what it waits for
 
     def run(self):
         with ExitStack() as held:
             folder = Path(held.enter_context(TemporaryDirectory(dir=_MEMORY if os.access(_MEMORY, os.W_OK) else None)))
+            if self._plan.backup_round is not None:
+                self._backups = _Backups(folder)
             events = logging.getLogger("p2pfl.events")
             events.addFilter(self._note_warning)  # before the simulator's filter, which drops echoes at other sites
             held.callback(events.removeFilter, self._note_warning)
@@ -123,6 +130,8 @@ class Trial:
             self._record.notes.append(
                 Note(start.clock(), node, self._starts[node], kind, run=self._runs[node], **facts)
             )
+            if kind == "round" and facts["round"] == self._plan.backup_round:
+                self._backups.take()
 
     def _noting_sums(self):
         """Notes the members of each sum for which a site is about to give out its shares."""
@@ -195,6 +204,8 @@ class Trial:
             await program(start)
         except p2pfl.P2pflError as error:
             self._note("error", text=repr(error))
+            if node not in self._plan.sites and CANNOT_TAKE_UP in str(error):
+                self._backups.put_newer_back()
             return True
         except Exception:
             self._note("crash", text=traceback.format_exc(-4))
@@ -243,6 +254,9 @@ class Trial:
         loop = asyncio.get_running_loop()
         if not self._plan.column.servers:
             loop.call_at(self._plan.reopening, self._start_one_script)
+        if self._backups is not None:
+            outage = self._plan.faults[0]
+            loop.call_at((outage.begin + outage.end) / 2, self._restore_server)
         last_look = self._plan.horizon - 1
         loop.call_at(last_look, self._note_waits, "waiting", last_look)
         for peer_id in self._ids.values():
@@ -259,9 +273,42 @@ class Trial:
             if fault.kind == "cut":
                 loop.call_at(fault.begin, self._cut_one_link, *inside, Random(fault.begin))
 
+    def _restore_server(self):
+        if not self._record.of("final", "break", "finish"):  # A restore after the end is not among these histories.
+            self._backups.restore()
+
     def _cut_one_link(self, peer_id, rng):
         if remotes := sorted(link.remote for link in self._network.links.get(peer_id, ())):
             self._network.cut(peer_id, rng.choice(remotes))
+
+
+def _first_unmasking(plan):
+    """The time at which the victim gives out its shares of the first mean. A history without faults shows it."""
+    calm = Trial(replace(plan, faults=[], victim=None, backup_round=None)).run()
+    trained = calm.of("trained", site=plan.victim)[0].time
+    return next(note.time for note in calm.of("reveals", site=plan.victim) if note.time > trained)
+
+
+class _Backups:
+    """The copies of the server's runs. Its operator keeps the folder that a backup replaces."""
+
+    def __init__(self, folder):
+        self._runs = folder / "run" / "server" / "job"
+        self._older = folder / "older"
+        self._newer = folder / "newer"
+
+    def take(self):
+        if not (self._older.exists() or self._newer.exists()):
+            shutil.copytree(self._runs, self._older)
+
+    def restore(self):
+        if self._older.exists():
+            self._runs.rename(self._newer)
+            self._older.rename(self._runs)
+
+    def put_newer_back(self):
+        shutil.rmtree(self._runs)
+        self._newer.rename(self._runs)
 
 
 async def _first_of(*works):

@@ -223,8 +223,9 @@ class CourseLoop:
         has, had = ("no count" if each == ENDLESS else f"{each} rounds" for each in (own, rounds))
         require(
             rounds == own,
-            f"this script's loop has {has}, but its run has begun with {had}; keep that, or give all sites another "
-            "name in run=, and load this run's model with p2pfl.load_run before the loop",
+            f"this script's loop has {has}, but its run has begun with {had}, and only a run among peers can change "
+            "that; keep it, or give all nodes another name in run=, and load this run's model with p2pfl.load_run "
+            "before the script opens its Group",
         )
 
     def _start_course(self, frozen: FrozenHashes) -> None:

@@ -216,7 +216,7 @@ class NewerModel:
         return CourseError(
             f"{_BEHIND}, and cannot take up the model of {site.name} after round {rounds}, since {cause}. All sites "
             "keep their models. Put the server's newer folder back; or give all nodes another name in run=, and load "
-            "that model with p2pfl.load_run before the loop"
+            "that model with p2pfl.load_run before the script opens its Group"
         )
 
     async def _stop_all(self, message: ServerBehind) -> None:

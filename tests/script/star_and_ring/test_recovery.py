@@ -132,7 +132,8 @@ async def test_a_restored_server_takes_up_the_model_of_its_sites(masked, backup_
     assert ends == pytest.approx([ROUNDS * STEP] * 4, abs=1e-3)
     assert nodes.rounds == {name: [*range(ROUNDS)] for name in SITES}
     assert nodes.losses["north"] == pytest.approx([12] * ROUNDS)
-    assert [*p2pfl.load_run(tmp_path / "server").values()][0][0] == pytest.approx(ROUNDS * STEP, abs=1e-3)
+    [stored] = p2pfl.load_run(tmp_path / "server").values()
+    assert stored[0] == pytest.approx(ROUNDS * STEP, abs=1e-3)
     assert "takes up the sites' model after round 4" in caplog.text
     assert "secure aggregation" not in caplog.text
 

@@ -74,6 +74,8 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
         ("sampled-runs", 1),
         ("fedavgm", 3),  # in both, the server restarts with a state
         ("fedopt", 1),
+        ("star-restored", 1),
+        ("fedavgm-restored", 1),
     ],
 )
 def test_a_series_keeps_the_contract(column, seed):
@@ -141,6 +143,12 @@ def true_record(topology="star", rounds=ROUNDS):
 
 def broken_rules(record):
     return [breach.rule for breach in judge(record)]
+
+
+def test_a_round_that_falls_is_noticed():
+    record = true_record()
+    record.notes.append(replace(record.of("round", round=1)[0], time=ROUNDS))
+    assert "a site's round falls" in broken_rules(record)
 
 
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])

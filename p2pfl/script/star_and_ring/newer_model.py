@@ -37,7 +37,7 @@ _ASK_SECONDS = 1.0  # A site that has failed to answer is asked again after so l
 _BEHIND = "the server's folder has an older state of this run, as after a backup was restored"
 
 
-class CatchUp(Request[NewsTaken], reveals=Reveals.NOTHING, task="catch up with its sites"):
+class ReportNewer(Request[NewsTaken], reveals=Reveals.NOTHING, task="catch up with its sites"):
     """The sender holds the model after so many rounds. The answer comes once the server is as far."""
 
     rounds: int
@@ -92,7 +92,7 @@ class NewerModel:
         """Raise RequestOutdated for a training that would replace a newer model."""
         held = await self._desk.held_rounds()
         if round < held:
-            await self._meeting.ask_hub(CatchUp(held))
+            await self._meeting.ask_hub(ReportNewer(held))
             raise RequestOutdated(f"this site has the model after round {held} already")
 
     async def _global_model(self, peer: Peer) -> Floats | None:
@@ -126,8 +126,8 @@ class NewerModel:
         self._rounds = round * self._course.trainings
         await wait_while(self._node, lambda: self._ahead is not None, None)  # `catch_up` ends this wait.
 
-    @CatchUp.handler
-    async def hear(self, request: CatchUp, peer: Peer) -> NewsTaken:
+    @ReportNewer.handler
+    async def hear(self, request: ReportNewer, peer: Peer) -> NewsTaken:
         self._meeting.site_of(peer)
         if request.rounds > self._rounds:  # Otherwise the site has only got a request late.
             self._ahead = self._ahead or (request.rounds, peer)

@@ -80,6 +80,8 @@ class Steering:
         """Awaited at the start of each round. `end_after` cancels it."""
         self.before_training: Callable[[int], Awaitable[None]] = _begin_at_once
         """Awaited before a client does anything for a request to train. It may raise RequestOutdated."""
+        self.has_later_sites: Callable[[], bool] = lambda: False
+        """At the server: whether any script is beyond its first round."""
         self.newer_model: tuple[int, Floats] | None = None
         """See `skip_to`. The server clears it."""
         self.may_give_first = True

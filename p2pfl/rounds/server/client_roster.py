@@ -234,7 +234,10 @@ class ClientRoster:
             await self._roll.begin(node)
         elif self.sites is not None and not self.rules.min_clients:
             # All scripts have reached their loops, so a site that stays away for this long has died since.
-            await self.reassemble(node, PATIENT_SECONDS)
+            await self.reassemble(node)
+            steering = steering_of(node)
+            if steering is None or not steering.has_later_sites():  # a restored server has begun long ago
+                await self.reassemble(node, PATIENT_SECONDS - self.rules.rejoin_seconds)
         else:
             await self.assemble(node, self._needed_to_begin)
 

@@ -140,6 +140,7 @@ class ScriptSeat:
         self.steering.lifted_limits = course.lifted_limits
         self.steering.scales_changes = course.scales_changes
         self.steering.before_round = self._before_round
+        self.steering.has_later_sites = lambda: any(each.told.place.round > 0 for each in self.places.last.values())
         self.steering.on_refusal = self._fail
         self.steering.awaits_company = lambda: self.missed.is_alone
         self.steering.has_gone_on = self.missed.has_gone_on

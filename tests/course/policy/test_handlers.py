@@ -135,7 +135,7 @@ OF_EVERY_HOST = (
     Whereabouts,
 )
 OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see script/star_and_ring/test_cheating.py
-OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk, NewerModel)  # a site refuses their requests; see the same file
+OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk, NewerModel)  # see that file and test_recovery.py beside it
 OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see script/star_and_ring/test_ends.py
 OF_A_NEW_LOOP = (FirstComparison,)  # only for members; see script/backend/test_first_comparison.py
 OF_A_STOPPED_RUN = (RunStop,)  # only for members; see script/backend/test_run_stop.py

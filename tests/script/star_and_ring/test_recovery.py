@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import CourseError
+from p2pfl.errors import CourseError, P2pflError
+from p2pfl.script.star_and_ring.newer_model import NameModel, ReturnModel, ServerBehind
 from p2pfl.sums.protocols.secagg_client import Client
 
 pytestmark = pytest.mark.slow
@@ -30,6 +31,7 @@ class Nodes:
         self.losses = defaultdict(list)
         self._network = p2pfl.MemoryNetwork(seed=1, latency_ms=20)
         self._lives = {}
+        self.nodes = {}
 
     def start(self, *names):
         for name in names:
@@ -39,6 +41,7 @@ class Nodes:
         folder = self.folder / name
         model = None if name == "server" else self.first(name)
         async with p2pfl.Node(transport=self._network.transport(), listen=name, name=name, folder=folder) as node:
+            self.nodes[name] = node
             if name == "server":
                 return await p2pfl.Group(node, folder=folder, **self.options).serve()
             async with p2pfl.Group(node, peers="server", folder=folder, may_be_left_out=True, **self.options) as group:
@@ -150,6 +153,20 @@ async def test_it_waits_until_most_sites_confirm_that_model_also_from_their_fold
     nodes.start(*SITES[2:])
     assert await nodes.ends() == pytest.approx([ROUNDS * STEP] * 4)
     assert not nodes.has_any_round_fallen()
+
+
+@pytest.mark.costly
+async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(tmp_path):
+    nodes = Nodes(tmp_path, masked=False)
+    nodes.start("server", *SITES)
+    await nodes.reach(1)
+    north = await nodes.nodes["south"].connect("north")
+    await north.tell(ServerBehind("stop"))
+    for question in (NameModel(), ReturnModel()):
+        with pytest.raises(P2pflError, match="only the server"):
+            await north.ask(question)
+        north = await nodes.nodes["south"].connect("north")
+    assert await nodes.ends() == pytest.approx([ROUNDS * STEP] * 4)
 
 
 @pytest.mark.costly

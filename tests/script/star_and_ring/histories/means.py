@@ -1,5 +1,6 @@
 """Judges the models that the sites got, who is said to be in them, and the local state beside them."""
 
+import re
 from itertools import product
 
 import numpy as np
@@ -105,6 +106,8 @@ def _judge_gossip_weights(record):
 
 def _judge_contributors(record, note):
     plan = record.plan
+    if plan.backup_round is not None and not (note.contributors or note.counted) and note.time > plan.faults[0].end:
+        return  # A restored server may have lost the record of this mean, and then names nobody.
     rounds = rounds_in(note.model)
     cluster = plan.cluster_of(note.site)
     inside = sites_in(note.model[note.round]) & cluster
@@ -130,7 +133,7 @@ def _judge_contributors(record, note):
 
 def _judge_local_state(record, note):
     warnings = record.of("warning", site=note.site)
-    if any("local state" in each.text for each in warnings) or record.was_warned(note, LOST_MEAN):
+    if any(re.search(f"local state|{LOST_MEAN}", each.text) for each in warnings):  # the state outlasts a restart
         return
     if note.kind == "final" and record.was_warned(note, "lacks a final model"):  # its loop has raised
         return

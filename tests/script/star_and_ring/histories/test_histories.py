@@ -74,8 +74,9 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
         ("sampled-runs", 1),
         ("fedavgm", 3),  # in both, the server restarts with a state
         ("fedopt", 1),
-        ("star-restored", 1),
-        ("fedavgm-restored", 1),
+        ("star-restored", 7),  # the backup lacks the result of a call after a lost mean
+        ("star-restored", 14),  # it is from the first round, and a site has left since
+        ("fedavgm-restored", 4),  # all stop, and the operator puts the newer folder back
     ],
 )
 def test_a_series_keeps_the_contract(column, seed):

@@ -1,4 +1,4 @@
-"""The command `p2pfl leave-out`: lets a masked run go on without a site. The running node reads the files it writes."""
+"""The command `p2pfl leave-out`: lets a run go on without a site. The running node reads the files it writes."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _POLL_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class LeaveOutOptions:
-    """Let a masked run go on without a site. The sums with and without it then show its update and its weight.
+    """Let a run go on without a site. Masked sums with and without it then show its update and its weight.
 
-    Run it at each of the other sites, or without SITES at the site that leaves. It needs no restart, holds for the rest
-    of that run, and cannot be undone.
+    Run it at each of the other sites, or without SITES at the site that leaves. It needs no restart, and ends the wait
+    for a site that is dead, hangs or has never come. The consent holds for the rest of that run, and cannot be undone.
     """
 
     folder: Positional[Path]
@@ -47,7 +47,7 @@ def leave_out_command(arguments: list[str]) -> int:
     try:
         runs = masked_runs(folder, options.run)
         require(
-            all(run.consents().site for run in runs),
+            all(run.consents().site for run in runs if run.has_rule),
             f"FOLDER: {folder} is that of a server, which cannot consent for its sites; run this command at each site",
         )
         if options.sites:
@@ -67,11 +67,13 @@ def _leave_out(runs: Sequence[MaskedRun], words: Sequence[str]) -> None:
     require(is_launched or of_others == chosen, "SITE: that is this site; for its own consent, give no name")
     for run, site in dict.fromkeys(of_others):
         store_left_out(run.home, site)
-        _say(f"{run.home} leaves out {run.label(site)}. That exposes it: the sums with and without it show its data.")
+        harm = " That exposes it: the sums with and without it show its data." if run.has_rule else ""
+        _say(f"{run.home} leaves out {run.label(site)}.{harm}")
     _say("The run goes on without a restart, once each site that is left has done this.")
 
 
 def _consent(runs: Sequence[MaskedRun]) -> None:
+    require(all(run.has_rule for run in runs), "SITE: this run needs no consent; name the site that it waits for")
     for run in runs:
         store_left_out(run.home, OWN)
         _say(f"{run.home} consents to being left out. That exposes this site: sums with and without it show its data.")

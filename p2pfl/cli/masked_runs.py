@@ -12,6 +12,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.sums.absence_rule import StoredConsents, stored_consents, stored_stance
+from p2pfl.sums.absences.left_out import LATE_FILE, read_late
 from p2pfl.text import joined
 
 __all__ = ["MaskedRun", "masked_runs"]
@@ -29,6 +30,11 @@ class MaskedRun:
 
     home: Path
 
+    @property
+    def has_rule(self) -> bool:
+        """Whether its sums need consent to lack a site. Any other run has a record only once a site has been late."""
+        return (self.home / _RECORD).is_file()
+
     def consents(self) -> StoredConsents:
         """As they are stored now."""
         return stored_consents(self._journal())
@@ -36,7 +42,7 @@ class MaskedRun:
     def sites(self) -> dict[str, str]:
         """The names of the sites that the run can wait for, by id. Raises JournalError."""
         founders = stored_stance(self._journal()).founders
-        return {site: site[:_SHOWN_ID] for site in founders} | self.consents().names
+        return {site: site[:_SHOWN_ID] for site in founders} | read_late(self.home) | self.consents().names
 
     def site_called(self, word: str) -> str:
         """The id of the site with this name, address or start of an id. Raises ConfigError and JournalError."""
@@ -52,7 +58,7 @@ class MaskedRun:
         found = [site for site in sites if is_called(site)]
         if len(found) == 1:
             return found[0]
-        require(bool(sites), f"the run in {self.home} has had no sum yet, so no site can be left out; start all sites")
+        require(bool(sites), f"the run in {self.home} has had no sum yet, and waits for no site; see p2pfl status")
         known = ", ".join(sorted(map(self.label, found or sites)))
         if found:
             raise ConfigError(f"SITE: {word!r} fits several sites; give the start of an id: {known}")
@@ -78,8 +84,8 @@ def masked_runs(folder: Path, run: str | None) -> list[MaskedRun]:
         raise ConfigError(f"--run: {folder} has no masked run {run!r}; leave it out, or name one of {joined(others)}")
     require(
         bool(homes),
-        f"FOLDER: {folder} has no masked run that waits for sites; give the folder that the waiting site names, such "
-        "as state or runs/NAME, once that site has joined its run",
+        f"FOLDER: {folder} has no masked run, and no run that waits for sites; give the folder that the waiting site "
+        "names, such as state or runs/NAME, once that site has joined its run",
     )
     return [MaskedRun(home) for home in homes]
 
@@ -90,5 +96,6 @@ def _homes_in(node: Path, run: str | None) -> list[Path]:
     if run is not None:
         named = (home_in(node, run), course_home(node, run))
         homes = [home for home in homes if home in named or home.name == run]
-    written = {home: (home / _RECORD).stat().st_mtime for home in homes if (home / _RECORD).is_file()}
+    records = [home / name for home in homes for name in (LATE_FILE, _RECORD)]  # the second, if any, tells the start
+    written = {record.parent: record.stat().st_mtime for record in records if record.is_file()}
     return sorted(written, key=written.__getitem__, reverse=True)

@@ -50,7 +50,7 @@ def exchanging_consents(
     rule.leave_out(_named_by(options.gone, rule.stance.founders, mark))
     place = RunPlace(lambda: [peer for peer in node.peers if peer.seat is not None], leader, folder, str(folder))
     if not site.trains:  # nobody can consent here, so its operator passes the command on to the sites
-        place = replace(place, folder=None, shown_folder="FOLDER")
+        place = replace(place, folder=None, shown_folder="FOLDER", is_dialled=True)
     exchange = ConsentExchange(node, rule, place)
     exchange.open()
     try:

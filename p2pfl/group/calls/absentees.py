@@ -139,7 +139,7 @@ class Absentees:
     def _deadline(self, host: Peer, answer: IntentAnswer, call: CallId) -> float:
         if answer.intent == "calls":
             return math.inf
-        if answer.intent == "is silent" or not self._is_expected(host):
+        if answer.intent == "is silent" or not self._is_expected(host) or host.id in self._node.dismissed:
             return -math.inf
         if answer.intent == "works":  # from the start of the work, so it ends before the wait of an honest leader
             return self._work_began + allowed_seconds(answer.pace, call.key, self._timer.worked_seconds)

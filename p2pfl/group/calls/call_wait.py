@@ -113,6 +113,8 @@ class CallWait:
         usual_ends = deadlines(self._last, self._call, needed, patience=0) if self._pace.patience else ends
         # The operator's word overrides a patience, which may have no limit.
         ends = {peer: usual_ends[peer] if self._planner.is_left_out(peer.id) else end for peer, end in ends.items()}
+        for peer in self._dismissed():
+            ends[peer] = usual_ends[peer] = -math.inf
         now = self._clock()
         awaited = {peer: self._last[peer].activity for peer, end in ends.items() if end > now}
         self._next_look = min((ends[peer] for peer in awaited), default=math.inf)
@@ -148,6 +150,9 @@ class CallWait:
             await change_by(self._node, looked, wake_at)
             if self._node.changes != looked or self._clock() >= last:
                 return
+
+    def _dismissed(self) -> set[Peer]:
+        return {peer for peer in self._last if peer.id in self._node.dismissed}
 
     def _forget_outdated(self, members: Sequence[Peer]) -> None:
         """Begin a new wait if the state is new, and forget what a lost link has made void."""

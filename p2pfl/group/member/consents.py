@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.member.site import GroupSite
@@ -11,13 +13,12 @@ from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.text import plain
 
-__all__ = ["consent_exchange"]
+__all__ = ["consent_exchange", "place_in_group"]
 
 
 def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, departures: Departures) -> ConsentExchange:
     """The exchange for the run with this id, not yet opened. Raises JournalError."""
     node = site.node
-    home = site.run.home
     journal = site.run.journal_of_pledges(run)  # the founders outlast the loss of a majority, like the sums before it
     with site.run.advising():
         rule = AbsenceRule(
@@ -30,6 +31,21 @@ def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, depa
         )
     rule.related = site.related_runs
 
+    def name_of(peer_id: str) -> str:
+        address = departures.addresses.get(peer_id, peer_id[:10])
+        name = plain(known_name(peer_id, node.members) or rule.consents.names.get(peer_id, address))
+        # A site that has lost its folder returns under its old name, and the others must leave out its former id.
+        is_replaced = peer_id in consensus.seats and departures.is_replaced(peer_id)
+        return f"former-{name}-{peer_id[:10]}" if is_replaced and not name.endswith(peer_id[:10]) else name
+
+    return ConsentExchange(node, rule, replace(place_in_group(site, consensus), name_of=name_of))
+
+
+def place_in_group(site: GroupSite, consensus: ConsensusDriver) -> RunPlace:
+    """The place of a member in its run."""
+    node = site.node
+    home = site.run.home
+
     def leader() -> str | None:
         lead = consensus.leadership
         if lead is None:
@@ -39,13 +55,5 @@ def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, depa
         peer = node.at(lead.seat)
         return None if peer is None else peer.id
 
-    def name_of(peer_id: str) -> str:
-        address = departures.addresses.get(peer_id, peer_id[:10])
-        name = plain(known_name(peer_id, node.members) or rule.consents.names.get(peer_id, address))
-        # A site that has lost its folder returns under its old name, and the others must leave out its former id.
-        is_replaced = peer_id in consensus.seats and departures.is_replaced(peer_id)
-        return f"former-{name}-{peer_id[:10]}" if is_replaced and not name.endswith(peer_id[:10]) else name
-
     is_transient = home is None and site.users_node is None
-    place = RunPlace(consensus.members, leader, home, str(site.folder or ""), name_of, is_transient)
-    return ConsentExchange(node, rule, place)
+    return RunPlace(consensus.members, leader, home, str(site.folder or ""), is_transient=is_transient)

@@ -195,6 +195,7 @@ class Pace:
     def answered(self, peer: Peer, round: int, seconds: float, call: str = "") -> None:
         """Record that a peer has answered, so long after the request. Without a `call`, that is a whole round."""
         self.returned(peer)
+        peer.node.dismissed.pop(peer.id, None)
         record = self._record(peer.id)
         record.misses = 0
         if call == record.owed:

@@ -175,6 +175,8 @@ class StragglerWatch:
         return _SLOW_MARGIN * self._half_seconds + _SLOW_LEAST_SECONDS
 
     def _until(self, peer: Peer, *, is_needed: bool, can_spare: bool) -> float:
+        if peer.id in self._node.dismissed:
+            return self._began
         if _is_cut_off(peer):  # its request fails by itself after `rejoin_seconds`
             return self._pace.awaited_until(peer) if can_spare and self._pace.uses_credit else math.inf
         if peer.connected:

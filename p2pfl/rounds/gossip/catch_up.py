@@ -148,8 +148,9 @@ class CatchUp:
                 async with asyncio.timeout(_MEET_SECONDS if round else patience):
                     await node.meet(wanted)
             linked = await node.meet(wanted, at_least=0)
+            are_all_here = all(node.at(seat) is not None or seat in node.dismissed.values() for seat in wanted)
             found, lead = await self._pull(linked)
-            if lead is not None or len(linked) == len(wanted) or (linked and (found or round)):
+            if lead is not None or are_all_here or (linked and (found or round)):
                 return lead
             patience *= 2  # longer waits are reported
             if round or all(node.members.at(seat) is not None for seat in wanted):

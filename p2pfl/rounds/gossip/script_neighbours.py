@@ -178,6 +178,6 @@ class ScriptNeighbours:
                 self._missed_since[seat] = lost_at
 
     def _expected_until(self, seat: int, away_seconds: float) -> float:
-        if self._given_up.get(seat) == self._pace.round_of(seat):
+        if seat in self._node.dismissed.values() or self._given_up.get(seat) == self._pace.round_of(seat):
             return -math.inf
         return self._missed_since.get(seat, math.inf) + away_seconds

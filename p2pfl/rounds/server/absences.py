@@ -141,6 +141,8 @@ class Absences:
         return 2 * cut_off > available + sum(at > since for at in losses)
 
     def _awaited_until(self, peer: Peer) -> float:
+        if peer.id in peer.node.dismissed:
+            return -math.inf
         until = self.pace.awaited_until(peer)
         return until if peer.lost_at is None else max(until, peer.lost_at + self.pace.patience)
 

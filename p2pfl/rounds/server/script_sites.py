@@ -89,6 +89,8 @@ class ScriptSites:
         return max((self._grace_end(seat) for seat in seats if seat in self._away_since), default=-math.inf)
 
     def _grace_end(self, seat: int) -> float:
+        if seat in self.node.dismissed.values():
+            return -math.inf
         since = self._away_since[seat]
         if seat not in self._peers:  # like all others at the start
             since = self._outage_ended_at
@@ -229,7 +231,8 @@ class SiteReplies[ReplyT: Message](Replies[ReplyT]):
     def _is_idle_until(self, until: float) -> bool:
         self._add_newcomers()
         can_ask = any(self._sites.node.at(seat) is not None for seat in self._unasked if not self._is_busy(seat))
-        return _now() < until and not can_ask
+        is_any_awaited = max(self._sites.awaited_until(self._unasked), self._relinks_due()) >= until
+        return _now() < until and is_any_awaited and not can_ask
 
     def _is_worth_waiting(self, peer: Peer, error: P2pflError) -> bool:
         return isinstance(error, RemoteUnready)  # the wait for a lost link is that of `_ask_returning`

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 from p2pfl.errors import JournalError
+from p2pfl.host.launched import Launched
 from p2pfl.node.events import WaitKind
 from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
@@ -34,9 +35,16 @@ def place_in_run(meeting: ScriptMeeting, shown_folder: str) -> RunPlace:
     folder = meeting.home.path if shown_folder else None
     is_site = meeting.seat in meeting.course.sites
     name_of = partial(_name_of, meeting)
-    shown = shown_folder if is_site else "FOLDER"  # A server's operator passes the command on to the sites.
+    shown = shown_folder if is_site else _folder_of_sites()
     is_transient = is_site and folder is None
-    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown, name_of, is_transient=is_transient)
+    is_server = meeting.course.has_server and meeting.seat == 0
+    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown, name_of, is_transient, is_dialled=is_server)
+
+
+def _folder_of_sites() -> str:
+    """For a server's operator, who passes the command on. A server knows that folder only under `p2pfl launch`."""
+    launched = Launched.here()
+    return (launched and launched.folder) or "FOLDER"
 
 
 def _name_of(meeting: ScriptMeeting, site: str) -> str:
@@ -92,7 +100,8 @@ class StarAttendance:
         present = self._places.present
         members = self._meeting.node.members
         expected = [seat for seat in self._meeting.roll.expected if seat in present or not members.given_up(seat)]
-        is_enough = len(present) >= min(self.first_sites, len(expected)) or self._meeting.patience > 0
+        settled = present.keys() | self._places.dismissed()
+        is_enough = len(settled) >= min(self.first_sites, len(expected)) or self._meeting.patience > 0
         return is_enough and len(present) >= FEWEST_MASKED and not self._is_anyone_awaited(expected)
 
     def _is_anyone_awaited(self, seats: Collection[int]) -> bool:
@@ -104,6 +113,8 @@ class StarAttendance:
             return False
         if len(ready) >= self.first_sites:
             return True
+        if ready and len(self._places.dismissed().union(ready)) >= self.first_sites:
+            return not self.must_wait(ready)
         has_limit = self.exchange is not None or (self._course.has_server and self._meeting.patience > 0)
         # A linked site may load its data for any time.
         if not (ready and has_limit) or self._places.present.keys() - ready:

@@ -63,6 +63,7 @@ from p2pfl.script.star_and_ring.results import ScriptResults
 from p2pfl.script.star_and_ring.whereabouts import Whereabouts
 from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange
+from p2pfl.sums.absences.late_sites import LateSites
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
@@ -334,7 +335,9 @@ class ScriptSeat:
             await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), self.desk.own_model)
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
-        for work in (self.meeting.spread, adder.serve, self._steer, self._keep_saving):
+        place = replace(place_in_run(self.meeting, self.shown_folder), leader=self.places.adder)
+        late = LateSites(self.node, place, self.places.late, lambda: self.home.facts.has_no_count, self.places.seat_of)
+        for work in (self.meeting.spread, adder.serve, late.watch, self._steer, self._keep_saving):
             self.start(work)
         if self.course.has_server and self.meeting.seat:
             self.start(partial(self.meeting.call_server, name, lambda: self.missed.is_over))

@@ -154,6 +154,40 @@ class Whereabouts:
         """Words for the sites in these seats."""
         return some([seat_called(seat, self._node.members) for seat in self._course.sites if seat in seats])
 
+    def dismissed(self) -> set[int]:
+        """The seats of the sites in `Node.dismissed`."""
+        return {seat for seat in self._node.dismissed.values() if seat is not None}
+
+    def seat_of(self, site: str) -> int | None:
+        """The seat of a site that `late` has given."""
+        return next((seat for seat in self._course.sites if self._key_at(seat) == site), None)
+
+    def _key_at(self, seat: int) -> str:
+        """The id of a seat's site. One that has never been seen gets a word that stands for it like an id."""
+        if seat in self.last:
+            return self.last[seat].peer.id
+        member = self._node.members.last_at(seat)
+        return f"seat{seat}" if member is None else member.id
+
+    def late(self) -> dict[str, str]:
+        """The names of the sites that most others wait for, by id, whether in a call, in a mean or before the loop."""
+        waiting = {seat: each.told.place for seat, each in self.present.items() if self._is_waiting(each.told)}
+        if not waiting:
+            return {}
+        company = set(self.company(max(waiting.values()))) - self._meeting.roll.outside - self.dismissed()
+        # The run has gone on without a site that is further behind.
+        behind = min(waiting.values()).round - 1 if self._course.is_in_step else -1
+        gone = {seat for seat, each in self.last.items() if each.told.exit or each.told.place.round < behind}
+        awaited = company - waiting.keys() - gone
+        working = awaited & self.present.keys()
+        if len(working) > len(company & waiting.keys()):  # if most are slow, none is late
+            return {}
+        return {self._key_at(seat): seat_called(seat, self._node.members) for seat in working or awaited}
+
+    def _is_waiting(self, told: PlaceTold) -> bool:
+        awaits_loop = told.rounds is not None and self._meeting.home.facts.rounds is None
+        return awaits_loop or told.call is not None or told.awaits_model or told.deferred_round is not None
+
     def company(self, place: ScriptPlace) -> Collection[int]:
         """The seats that may come to a place. If a round has only some sites, it is those that are in that round."""
         if self._course.is_in_step or not place.is_in_round:
@@ -184,6 +218,7 @@ class Whereabouts:
         members = {seat: self._member(seat, place, is_ready=seat in ready) for seat in seats}
         patience = 0.0 if place.stage is ScriptStage.LEFT else self._meeting.patience  # nothing is left to miss
         ends = deadlines(members, call, needed, patience)
+        ends |= dict.fromkeys(self.dismissed() & ends.keys(), -math.inf)
         awaited = [seat for seat, end in ends.items() if not self.is_over(end)]
         late = {seat: self.present[seat] for seat in seats if seat in self.present and ends[seat] > -math.inf}
         if not awaited and len(ready) >= needed:

@@ -100,6 +100,8 @@ class RunPlace:
     """The name of a site by its id, if the node knows a better one than that of its peer."""
     is_transient: bool = False
     """Whether this site would have another id after a restart, so that a wait for it would never end."""
+    is_dialled: bool = False
+    """Whether the others link to this node by themselves, as to a server, and so may take long after its outage."""
 
 
 @dataclass(slots=True)
@@ -136,6 +138,8 @@ class ConsentExchange:
         self._author: str | None = None  # the leader that has told the wait
         self._told: SiteAwaited | None = None  # the last wait that people were told of, until they hear of its end
         self._calm_at = -math.inf  # from then on, the silence of a new leader means that nothing waits
+        self._relinked: set[str] = set()  # the sites that have had a link since this node last had none
+        self._redialled_at = math.inf  # by then, each site that runs has dialled again
         self._newcomers: frozenset[str] = frozenset()
         self._warned: set[type] = set()
         self._task: asyncio.Task[None] | None = None
@@ -227,6 +231,11 @@ class ConsentExchange:
         """The present wait of the run; None if no missing site holds it up."""
         return None if self._wait is None else self._wait.told(self._place.shown_folder)
 
+    @property
+    def awaited_names(self) -> dict[str, str]:
+        """The sites of `awaited`, by id."""
+        return {} if self._wait is None else self._wait.awaited
+
     def name_of(self, site: str) -> str:
         """The name of a site, also of one that has not been linked since this node has started."""
         is_named = site == self._node.id and not site.startswith(self._node.name)
@@ -295,6 +304,7 @@ class ConsentExchange:
                 looked = node.changes
                 if self._clock() >= self._read_at + _POLL_SECONDS:
                     self._read_folder()
+                self._note_links()
                 self._show_own_wait()
                 self._tell_end()
                 for peer in self._place.members():
@@ -318,7 +328,24 @@ class ConsentExchange:
         if self._end_is_untold:
             poll = min(poll, self._calm_at)
         is_due = self._leads and self._pending is not None and self._pending[0].safe() != self._wait
-        return min(poll, self._pending[1] + _QUIET_SECONDS) if self._pending and is_due else poll
+        return min(poll, self._tellable_at) if is_due else poll
+
+    def _note_links(self) -> None:
+        linked = {peer.id for peer in self._place.members()}
+        if not linked:
+            self._relinked = set()
+        elif not self._relinked:
+            self._redialled_at = self._clock() + self._node.settings.backoff_most_seconds + _QUIET_SECONDS
+        self._relinked |= linked
+
+    @property
+    def _tellable_at(self) -> float:
+        """The time from which the leader's own wait is told, with its advice that cannot be undone."""
+        if self._pending is None:
+            return math.inf
+        wait, since = self._pending
+        may_be_redialling = self._place.is_dialled and not self._relinked >= wait.awaited.keys() - {self._node.id}
+        return max(since + _QUIET_SECONDS, self._redialled_at if may_be_redialling else -math.inf)
 
     @property
     def _has_operator(self) -> bool:
@@ -349,7 +376,7 @@ class ConsentExchange:
             if self._author != self._place.leader():  # a new leader without a wait says nothing
                 self._show(None)
             return
-        is_lasting = self._pending is not None and self._clock() >= self._pending[1] + _QUIET_SECONDS
+        is_lasting = self._clock() >= self._tellable_at
         self._show(self._pending[0].safe() if self._pending and is_lasting else None)
         self._warn_once(is_newcomer=self._node.id in self._newcomers, left_out_by=self._left_out_by(self._node.id))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from p2pfl.node.events import Note, Trouble
@@ -12,7 +12,7 @@ from p2pfl.text import joined, plain
 
 __all__ = [
     "NewcomerWaits", "QuietSiteAwaited", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut",
-    "leave_out_command",
+    "leave_out_command", "safe_names",
 ]  # fmt: skip
 
 _MOST_NAMED = 20  # sites; a leader must not fill a terminal
@@ -46,7 +46,7 @@ class SiteWait:
 
     def safe(self) -> SiteWait:
         """The wait with texts that can be printed."""
-        awaited = {site: _safe(name) for site, name in sorted(self.awaited.items())[:_MOST_NAMED] if site.isalnum()}
+        awaited = safe_names(self.awaited)
         objecting, exposed = (tuple(map(_safe, names[:_MOST_NAMED])) for names in (self.objecting, self.exposed))
         return SiteWait(_safe(self.step), awaited, objecting, exposed)
 
@@ -72,6 +72,11 @@ class SiteWait:
     def words(self, folder: str) -> str:
         """See `SiteAwaited.words`."""
         return self.told(folder).words
+
+
+def safe_names(names: Mapping[str, str]) -> dict[str, str]:
+    """A leader's names of sites, by id, as they can be printed and stored."""
+    return {site: _safe(name) for site, name in sorted(names.items())[:_MOST_NAMED] if site.isalnum()}
 
 
 def _safe(text: str) -> str:

@@ -20,6 +20,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, check_runs
 from p2pfl.node.waits.lateness import MemberPace, allowed_seconds
+from p2pfl.sums.absences.late_sites import late_sites_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -100,6 +101,8 @@ class Absentees:
         """Begin the next wait. `members`: those of the last result, if that is a sum with this member."""
         self._work_began = self._clock()
         self._first_attempt = math.inf
+        if (late := late_sites_of(self._node)) is not None:
+            late.show_note()
         if members is not None:
             self._expected = members | self._sitting_out
             self._given_up.clear()
@@ -139,7 +142,9 @@ class Absentees:
     def _deadline(self, host: Peer, answer: IntentAnswer, call: CallId) -> float:
         if answer.intent == "calls":
             return math.inf
-        if answer.intent == "is silent" or not self._is_expected(host) or host.id in self._node.dismissed:
+        if answer.intent == "is silent" or not self._is_expected(host):
+            return -math.inf
+        if (late := late_sites_of(self._node)) is not None and late.confirms(host):
             return -math.inf
         if answer.intent == "works":  # from the start of the work, so it ends before the wait of an honest leader
             return self._work_began + allowed_seconds(answer.pace, call.key, self._timer.worked_seconds)

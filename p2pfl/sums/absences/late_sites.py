@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
-from p2pfl.errors import LinkClosed, LinkError, RemoteError, RemoteUnready
+from p2pfl.errors import LinkClosed, LinkError, RemoteError
 from p2pfl.node.events import WaitKind
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -29,7 +29,9 @@ _LASTING_SECONDS = 3.0  # sites never call at the same moment, so a shorter dela
 
 
 class LatenessNoted(Message, tag="sum/lateness-noted", reveals=Reveals.NOTHING):
-    """The answer to NoteLate and NoteOrders. These are requests, so that their sender can repeat a lost one."""
+    """The answer to NoteLate and NoteOrders. `is_taken` is false if the receiver knows of another leader."""
+
+    is_taken: bool
 
 
 class NoteLate(Request[LatenessNoted], tag="sum/late", reveals=Reveals.NODE):
@@ -157,7 +159,8 @@ class LateSites:
         if self._node.id not in late:
             orders.append(self._own_orders())
         votes = [set(each) for each in orders if each is not None]
-        for site in set(late).intersection(*votes) if votes else ():
+        agreed = set.intersection(*votes) if votes else set()
+        for site in sorted(agreed & late.keys() - dismissed.keys()):
             del late[site]
             dismissed[site] = self._seat_of(site)
             self._dismissed_links[site] = members[site].active if site in members else None
@@ -166,27 +169,28 @@ class LateSites:
 
     def _lasting(self) -> dict[str, str]:
         """The names of the sites that have been waited for long enough to be late."""
-        found = dict(self._find())
+        found = {site: name for site, name in self._find().items() if site not in self._node.dismissed}
         if (exchange := exchange_of(self._node)) is not None:
             found |= exchange.awaited_names  # their own time is over, and yet a sum needs them
         now = self._clock()
-        self._found = {site: self._found.get(site, now) for site in found.keys() - self._node.dismissed.keys()}
+        self._found = {site: self._found.get(site, now) for site in found}
         return {site: found[site] for site in sorted(self._found) if now - self._found[site] >= _LASTING_SECONDS}
 
     @NoteOrders.handler
     async def note_orders(self, orders: NoteOrders, peer: Peer) -> LatenessNoted:
-        if peer in self._place.members():
+        is_taken = self._author is self and peer in self._place.members()
+        if is_taken:
             self._orders[peer.id] = orders.sites
-        return LatenessNoted()
+        return LatenessNoted(is_taken)
 
     # -- at every site -----------------------------------------------------------------------------------------------
 
     @NoteLate.handler
     async def note_late(self, note: NoteLate, peer: Peer) -> LatenessNoted:
-        if peer.id != self._place.leader():
-            raise RemoteUnready("this site follows another leader")
-        self._adopt(note, author=peer.active)
-        return LatenessNoted()
+        is_taken = peer.id == self._place.leader()
+        if is_taken:
+            self._adopt(note, author=peer.active)
+        return LatenessNoted(is_taken)
 
     def _adopt(self, note: NoteLate, author: object) -> None:
         if author is self._author:
@@ -195,12 +199,25 @@ class LateSites:
         if note == self._note:
             return
         self._note = note
-        if author is not self:
-            # A leader alone must not keep a site out of the sums; see group/calls/absentees.py.
-            own = None if self._place.folder is None else order_times(self._place.folder)
-            self._node.dismissed = {site: seat for site, seat in note.dismissed.items() if own is None or site in own}
-        self._show(safe_names({site: name for site, name in note.late.items() if site != self._node.id}))
+        self._node.dismissed = dict(note.dismissed)
+        self.show_note()
         self._node.notify_change()
+
+    def confirms(self, host: Peer) -> bool:
+        """Whether a host is dismissed by this site's own operator too, and not only by the leader's word.
+
+        If not, this site was away when the others decided. It then names that host as late, until `show_note`.
+        """
+        if host.id not in self._note.dismissed:
+            return False
+        if self._place.folder is None or host.id in order_times(self._place.folder):
+            return True
+        self._show(safe_names(self.names | {host.id: host.name}))
+        return False
+
+    def show_note(self) -> None:
+        """Name the sites that the leader calls late."""
+        self._show(safe_names({site: name for site, name in self._note.late.items() if site != self._node.id}))
 
     def _show(self, names: dict[str, str]) -> None:
         if names == self.names:
@@ -240,10 +257,10 @@ class LateSites:
             self._node.spawn(self._send(peer, news, sent))
 
     async def _send(self, peer: Peer, news: NoteLate | NoteOrders, sent: _Sent) -> None:
-        try:
-            await peer.ask(news)
-        except LinkError, RemoteError:  # RemoteError: its role is yet to come
-            sent.news = None
+        with suppress(LinkError, RemoteError):  # RemoteError: its role is yet to come
+            if (await peer.ask(news)).is_taken:
+                return
+        sent.news = None
 
 
 def late_sites_of(node: Node) -> LateSites | None:

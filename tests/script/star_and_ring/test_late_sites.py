@@ -17,6 +17,7 @@ from tests.script.star_and_ring import users_nodes
 from tests.script.star_and_ring.test_absences import OTHERS, Operated, now, sites_by_round
 from tests.script.star_and_ring.test_contract import Script
 from tests.script.star_and_ring.users_nodes import OnUsersNodes, host_index
+from tests.sweeps import sweep
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["star-False-training"])]
 ALL = {0, 1, 2, 3}
@@ -27,7 +28,7 @@ everywhere = pytest.mark.parametrize(("topology", "consents"), COLUMNS)
 
 @pytest.fixture(autouse=True)
 def short_stalls(monkeypatch):
-    monkeypatch.setattr(users_nodes, "_STALL_SECONDS", 600)
+    monkeypatch.setattr(users_nodes, "_STALL_SECONDS", 400)
     monkeypatch.setattr(users_nodes, "_PARTING_SECONDS", 60)
 
 
@@ -82,7 +83,7 @@ PLACES = {
 }
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", sweep(PLACES, ["training", "loading"]))
 @everywhere
 def test_all_name_a_hung_site_and_go_on_once_each_has_left_it_out(topology, consents, place, tmp_path):
     hang, key = PLACES[place]
@@ -109,10 +110,10 @@ def test_the_hung_site_may_be_the_one_that_leads(topology, victim, tmp_path):
     assert script.pooled(1) == others and 60 < script.ends[2, 1] < 60 + AT_ONCE_SECONDS
 
 
-@pytest.mark.parametrize("death", [0.0041, 15], ids=["it never comes", "it dies"])
+@pytest.mark.parametrize("death", [0.001, 15], ids=["it never comes", "it dies"])
 @everywhere
 def test_the_command_overrides_any_patience_with_an_absent_site(topology, consents, death, tmp_path):
-    trace = outage(tmp_path, "3,0.004,0" if death < 1 else f"3,{death},0")
+    trace = outage(tmp_path, f"3,{death},0")
     script = Hanging(topology, tmp_path, {}, {120: OTHERS}, consents=consents, **trace)
     script.run()
     assert script.pooled(2) == OTHERS and 120 < script.ends[0, 2] < 120 + 3 * (10 + AT_ONCE_SECONDS)

@@ -10,7 +10,8 @@ def judge_absences(record):
     sums = record.of("reveals")
     if plan.column.mixes_consent and record.of("mean") and not sums:
         yield Breach("the sums are not recorded", record.of("mean")[0])
-    if shown := shown_sites([note.contributors for note in sums], plan.consenting):
+    left_out = {note.site for note in record.of("hangs")}  # the others' operators consent in its place
+    if shown := shown_sites([note.contributors for note in sums], plan.consenting | left_out):
         yield Breach("the sums show a site without consent", sums[-1], f"nodes {shown}")
     if not plan.consenting:
         for note in record.of("error", "refused"):

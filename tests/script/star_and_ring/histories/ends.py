@@ -176,8 +176,12 @@ def _judge_waits(record):
 def _can_go_on(record, time):
     """Whether all nodes are up, or the only fault is a dead site that the rounds can do without."""
     plan = record.plan
-    if not any(fault.begin <= time < fault.end for fault in plan.faults):
+    present = [fault for fault in plan.faults if fault.begin <= time < fault.end]
+    if not present:
         return True
+    if present == [plan.hang]:  # the operators leave that site out; once the others have ended, only it is left
+        others = set(plan.sites) - set(plan.hang.nodes)
+        return not others <= {note.site for note in record.of("saved") if note.time <= time}
     if plan.patience or plan.withholding:
         return False
     fault, *others = plan.faults

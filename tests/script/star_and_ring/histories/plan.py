@@ -12,6 +12,7 @@ IDLE_SECONDS = 130  # a group waits a minute for sites that have left, and two f
 OUTAGE_SECONDS = (1, 3, 8, 20, 45, 45, IDLE_SECONDS + 30)  # around the grace periods of 5 and 30 seconds
 FEWEST_MASKED = 3
 DIAL_SECONDS = 35  # the longest pause between two dials, and a handshake
+_HANG_SECONDS = 280  # below a late site's usual time limits, so that only the operators can end the wait
 _SLOW_PACE = 30  # so many times longer trainings let a site return and catch up within a few rounds
 _SAVING_SECONDS = (0, 0, 0.5, 3, 8, 45)  # around the grace periods too
 _LOADING_SECONDS = (0, 0, 0.5, 3, 20)  # below the 30 seconds for which a new run among peers waits for a host
@@ -30,6 +31,7 @@ class Column(NamedTuple):
     mixes_consent: bool = False
     restores: bool = False
     """Whether the server restores a backup, in place of the faults of `_draw_series`."""
+    has_hang: bool = False
 
     @property
     def is_masked(self):
@@ -64,6 +66,10 @@ COLUMNS |= {
     for name in ("fedavgm", "fedopt")
 }
 COLUMNS |= {f"{name}-restored": COLUMNS[name]._replace(runs=(1,), restores=True) for name in ("star", "fedavgm")}
+
+COLUMNS |= {
+    f"{name}-hangs": COLUMNS[name]._replace(has_hang=True) for name in ("peers", "star", "hierarchy", "ring", "torus")
+}
 
 
 class Fault(NamedTuple):
@@ -114,6 +120,11 @@ class Plan:
     @property
     def consenting(self):
         return set(self.sites) - self.withholding
+
+    @property
+    def hang(self):
+        """The fault in which a linked site's script stands still, from its next loading or training on; or None."""
+        return next((fault for fault in self.faults if fault.kind == "hang"), None)
 
     @property
     def column(self):
@@ -187,6 +198,9 @@ def draw_plan(topology, seed):
     elif column.runs:
         _draw_series(plan, rng)
         fault_count = rng.choices(range(3), [3, 3, 1])[0]  # beside the one that a series mostly has
+    elif column.has_hang:
+        _draw_hang(plan, rng)
+        fault_count = rng.randrange(2)
     else:
         fault_count = rng.choices(range(4), [1, 6, 4, 3])[0]
     for _ in range(fault_count):
@@ -203,6 +217,16 @@ def _draw_consent(plan, rng, *, has_newcomer):
         plan.min_clients = len(plan.sites) - 1
         plan.trainings = [round(_SLOW_PACE * seconds, 2) for seconds in plan.trainings]
         _add(plan, Fault("late", (plan.newcomer,), 0, rng.uniform(8, 30)))
+
+
+def _draw_hang(plan, rng):
+    """One site hangs until long after the others, who leave it out, should have ended."""
+    site = rng.choice(sorted(plan.weighted - {plan.leaver}))
+    begin = rng.choice([0, _draw_time(plan, rng) / 2, _draw_time(plan, rng) / 2])
+    _add(plan, Fault("hang", (site,), begin, begin + _HANG_SECONDS))
+    can_withhold = plan.column.is_masked and not plan.column.has_fixed_size
+    if can_withhold and rng.random() < 0.6:
+        plan.withholding = frozenset({site})
 
 
 def _draw_series(plan, rng):

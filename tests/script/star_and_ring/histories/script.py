@@ -41,6 +41,7 @@ class Script:
         async with p2pfl.Group(run=name, patience=self._plan.patience, may_be_left_out=consents) as group:
             if self._plan.pools_before:
                 await self._pool(group, BEFORE)
+            await self._hang_if_due()
             try:
                 with suppress(KeyboardInterrupt):
                     await self._loop(group)
@@ -61,6 +62,7 @@ class Script:
         async for each in group.rounds(model, ROUNDS, local=[self._local] if plan.has_local else []):
             self._note_model("round", round=each.number, local=[*self._local["rounds"]])
             await asyncio.sleep(plan.trainings[self._site])
+            await self._hang_if_due()
             if is_leaver and each.number > 0:
                 self._has_left = True
                 raise KeyboardInterrupt
@@ -75,6 +77,13 @@ class Script:
                     break
                 await group.finish()
                 self._note_model("finished", round=each.number)
+
+    async def _hang_if_due(self):
+        fault = self._plan.hang
+        now = asyncio.get_running_loop().time()
+        if fault is not None and self._site in fault.nodes and fault.begin <= now < fault.end:
+            self._note("hangs")
+            await asyncio.sleep(fault.end - now)
 
     def _should_stop(self, result):
         if result is None or self._site not in self._plan.stoppers:

@@ -85,6 +85,14 @@ def test_a_series_keeps_the_contract(column, seed):
 
 @pytest.mark.slow
 @pytest.mark.costly
+@pytest.mark.parametrize("seed", sweep(range(1, 11), [1, 2]))
+@pytest.mark.parametrize("topology", ["peers", "star", "ring"])
+def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
+    try_seed(f"{topology}-hangs", seed)
+
+
+@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(1, 101), [1, 2, 3, 4]))
 def test_an_endless_star_goes_on_with_true_means(seed):
     try_service(seed)

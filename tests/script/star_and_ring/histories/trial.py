@@ -28,6 +28,7 @@ from p2pfl.sums.protocols.secagg_client import Client
 from tests.script.star_and_ring.histories.absences import judge_absences
 from tests.script.star_and_ring.histories.calls import judge_calls
 from tests.script.star_and_ring.histories.ends import CANNOT_TAKE_UP, judge_end_of_run, judge_ends
+from tests.script.star_and_ring.histories.hangs import with_operators
 from tests.script.star_and_ring.histories.means import judge_means
 from tests.script.star_and_ring.histories.optimizers import judge_parameter
 from tests.script.star_and_ring.histories.plan import LATENCY_SECONDS, Fault, draw_plan, kill_victim
@@ -88,6 +89,8 @@ class Trial:
             other_lines.addFilter(self._note_warning)
             held.enter_context(patch.object(logging.getLogger("p2pfl"), "handlers", [other_lines]))
             held.enter_context(self._noting_sums())
+            if self._plan.hang is not None:
+                held.enter_context(with_operators(self._record, self._ids))
             if self._plan.column.runs:
                 held.enter_context(patch.object(simulated, "coordinate", self._server))
                 held.enter_context(self._filling_disks())

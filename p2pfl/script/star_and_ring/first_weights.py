@@ -80,8 +80,8 @@ class OwnFirstWeights:
         """
         own = self._own
         seat = self._seat
-        first, *others = self._course.sites
-        if own is None or seat.meeting.seat != first or not others or not self._is_new:
+        first = next((each for each in self._course.sites if each not in seat.places.dismissed()), None)
+        if own is None or seat.meeting.seat != first or len(self._course.sites) == 1 or not self._is_new:
             return
         numbers = set(own.filled(own.buffers))
         if self._course.is_masked:

@@ -110,6 +110,21 @@ def test_the_hung_site_may_be_the_one_that_leads(topology, victim, tmp_path):
     assert script.pooled(1) == others and 60 < script.ends[2, 1] < 60 + AT_ONCE_SECONDS
 
 
+def test_a_star_takes_its_first_weights_from_the_first_site_that_is_not_left_out(tmp_path):
+    script = Hanging("star", tmp_path, {"loading": 1e6}, {60: {1, 2, 3}}, victim=0, rounds=1)
+    assert sites_by_round(script.run()[1]) == [{1, 2, 3}]
+
+
+@pytest.mark.parametrize("consents", [False, True])
+def test_a_peer_that_was_away_names_the_site_until_its_own_operator_has_left_it_out(consents, tmp_path):
+    trace = outage(tmp_path, "2,16,0", "2,100,1")
+    script = Hanging("peers", tmp_path, {("training", 1): 1e6}, {60: [0, 1], 150: [2]}, consents=consents, **trace)
+    script.patience = 0
+    script.run()
+    assert "site-3 has been late for" in script.statuses[2].detail
+    assert script.pooled(1) == OTHERS and 150 < script.ends[0, 1] < 150 + 2 * AT_ONCE_SECONDS
+
+
 @pytest.mark.parametrize("death", [0.001, 15], ids=["it never comes", "it dies"])
 @everywhere
 def test_the_command_overrides_any_patience_with_an_absent_site(topology, consents, death, tmp_path):

@@ -176,7 +176,9 @@ async def first_of_client(
 
     Otherwise it has its own code, and the model is the one that `named` builds, or else that of the node.
     """
-    drafts, seat = collected.drafts, collected.drafts.holders[0]
+    drafts = collected.drafts
+    # Chosen once, as the sites do: only the one that was first when the loop began has compared its weights.
+    seat = next((each for each in drafts.holders if each not in node.dismissed.values()), drafts.holders[0])
     with node.waiting("the first site, which describes its data or brings the model"):
         while drafts.course.lacks_description:
             if seat not in collected.offers:

@@ -41,7 +41,8 @@ class Script:
         async with p2pfl.Group(run=name, patience=self._plan.patience, may_be_left_out=consents) as group:
             if self._plan.pools_before:
                 await self._pool(group, BEFORE)
-            await self._hang_if_due()
+            if self._site or not self._plan.column.is_gossip:  # gossip cannot begin without its first site
+                await self._hang_if_due()
             try:
                 with suppress(KeyboardInterrupt):
                     await self._loop(group)

@@ -3,7 +3,6 @@
 import asyncio
 import math
 import shutil
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -263,7 +262,7 @@ async def test_a_renewed_key_stays_the_same_founder(tmp_path, monkeypatch):
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_nobody_waits_for_ever_for_a_site_whose_id_cannot_return(monkeypatch, is_leader):
     place = consents.RunPlace
-    monkeypatch.setattr(consents, "RunPlace", lambda *facts: replace(place(*facts), is_transient=True))
+    monkeypatch.setattr(consents, "RunPlace", lambda *facts, is_transient: place(*facts, is_transient=True))
     run = Training(hosts := Hosts(4))
     await run.after_first_round()
     await hosts.kill(victim_and_others(hosts, is_leader)[0])

@@ -139,12 +139,12 @@ class LateSites:
             return
         self._found = {}
         self._orders = {}
-        peer = members.get(leader or "")
-        if peer is None or peer.active is not self._author:  # a new or restarted leader has said nothing yet
+        leading = members.get(leader or "")
+        if leading is None or leading.active is not self._author:  # a new or restarted leader has said nothing yet
             self._adopt(NoteLate(), author=None)
             self._sent = {}
         else:
-            self._offer(peer, NoteOrders(self._own_orders()), usual=NoteOrders())
+            self._offer(leading, NoteOrders(self._own_orders()), usual=NoteOrders())
 
     # -- at the leader -----------------------------------------------------------------------------------------------
 

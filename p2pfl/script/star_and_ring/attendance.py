@@ -78,6 +78,10 @@ class StarAttendance:
         is_early = self._meeting.home.facts.rounds is None and self._places.adder() == self._meeting.node.id
         return "too_few" if is_early and len(self._places.present) < self.first_sites else "other"
 
+    def kind_of_lateness(self) -> WaitKind:
+        """The kind of the wait for a late site. In a service, that site may just get no data for a whole night."""
+        return "quiet" if self._meeting.home.facts.has_no_count else "other"
+
     @property
     def lacks_founders(self) -> bool:
         return self.exchange is not None and not self.exchange.rule.stance.founders

@@ -336,7 +336,7 @@ class ScriptSeat:
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
         place = replace(place_in_run(self.meeting, self.shown_folder), leader=self.places.adder)
-        late = LateSites(self.node, place, self.places.late, lambda: self.home.facts.has_no_count, self.places.seat_of)
+        late = LateSites(self.node, place, self.places.late, self.attendance.kind_of_lateness, self.places.seat_of)
         for work in (self.meeting.spread, adder.serve, late.watch, self._steer, self._keep_saving):
             self.start(work)
         if self.course.has_server and self.meeting.seat:

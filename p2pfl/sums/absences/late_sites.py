@@ -68,11 +68,12 @@ class LateSites:
         node: Node,
         place: RunPlace,
         find: Callable[[], Mapping[str, str]],
-        is_endless: Callable[[], bool],
+        wait_kind: Callable[[], WaitKind] | None = None,
         seat_of: Callable[[str], int | None] = lambda site: None,
     ) -> None:
         """`find`: gives the names of the sites that the others wait for now, by id. Only a leader calls it.
 
+        `wait_kind`: see `Node.waiting`. None among peers, whose own waits name the late sites already.
         `seat_of`: for a course, which waits for seats. Before its first round, only the leader knows whose they are.
         """
         self.names: dict[str, str] = {}
@@ -80,7 +81,7 @@ class LateSites:
         self._node = node
         self._place = place
         self._find = find
-        self._is_endless = is_endless
+        self._wait_kind = wait_kind
         self._seat_of = seat_of
         self._clock = asyncio.get_running_loop().time
         self._note = NoteLate()
@@ -227,10 +228,9 @@ class LateSites:
         self._wait.close()
         if not names:
             return
-        # A site of a service may get no data for a whole night.
-        kind: WaitKind = "quiet" if self._is_endless() else "other"
-        words = f"{joined(sorted(names.values()))}, which {'is' if len(names) == 1 else 'are'} late"
-        self._wait.enter_context(self._node.waiting(words, kind=kind))
+        if self._wait_kind is not None:
+            words = f"{joined(sorted(names.values()))}, which {'is' if len(names) == 1 else 'are'} late"
+            self._wait.enter_context(self._node.waiting(words, kind=self._wait_kind))
         if self._place.folder is not None:
             store_late(self._place.folder, names)
 

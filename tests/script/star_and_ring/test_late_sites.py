@@ -94,7 +94,7 @@ def test_all_name_a_hung_site_and_go_on_once_each_has_left_it_out(topology, cons
     assert 120 < script.ends[0, key] < 120 + AT_ONCE_SECONDS + training
     assert script.ends[0, 2] < 120 + 3 * (10 + AT_ONCE_SECONDS)  # no later round waits for it again
     for index in OTHERS:
-        assert max(wait.seconds for _, wait in script.told(index, Waiting) if wait.what == "site-3, which is late") > 30
+        assert max(wait.seconds for _, wait in script.told(index, Waiting) if "site-3" in wait.what) > 30
         status = script.statuses[index]
         assert [phrase.text for phrase in status.sentence if phrase.urgent] == ["site-3"]
         assert "site-3 has been late for" in status.detail

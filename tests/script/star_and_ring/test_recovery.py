@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import CourseError, P2pflError
-from p2pfl.script.star_and_ring.newer_model import NameModel, ReturnModel, ServerBehind
+from p2pfl.errors import CourseError, RemoteProtocolError
+from p2pfl.script.star_and_ring.newer_model import NameModel, NewerModel, ReturnModel, ServerBehind
 from p2pfl.sums.protocols.secagg_client import Client
 
 pytestmark = pytest.mark.slow
@@ -41,13 +41,13 @@ class Nodes:
         folder = self.folder / name
         model = None if name == "server" else self.first(name)
         async with p2pfl.Node(transport=self._network.transport(), listen=name, name=name, folder=folder) as node:
-            self.nodes[name] = node
             if name == "server":
                 return await p2pfl.Group(node, folder=folder, **self.options).serve()
             async with p2pfl.Group(node, peers="server", folder=folder, may_be_left_out=True, **self.options) as group:
                 return await self._train(group, name, model)
 
     async def _train(self, group, name, model):
+        self.nodes[name] = group.node
         index = SITES.index(name)
         async for round in group.rounds(model, ROUNDS, local=self.local[name]):
             self.rounds[name].append(round.number)
@@ -156,16 +156,18 @@ async def test_it_waits_until_most_sites_confirm_that_model_also_from_their_fold
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("question", [NameModel(), ReturnModel()], ids=["name", "return"])
-async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(question, tmp_path):
+async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(tmp_path):
     nodes = Nodes(tmp_path, masked=False)
     nodes.start("server", *SITES)
     await nodes.reach(1)
-    async with asyncio.timeout(5):
-        [north] = await nodes.nodes["south"].meet([nodes.nodes["north"].seat])
-    await north.tell(ServerBehind("stop"))
-    with pytest.raises(P2pflError):
-        await north.ask(question)
+    north = nodes.nodes["north"]
+    [role] = [each for each in north.roles if isinstance(each, NewerModel)]
+    south = north.peer(nodes.nodes["south"].id)
+    role.stop(ServerBehind("stop"), south)
+    with pytest.raises(RemoteProtocolError):
+        await role.name_model(NameModel(), south)
+    with pytest.raises(RemoteProtocolError):
+        await role.return_model(ReturnModel(), south)
     assert await nodes.ends() == pytest.approx([ROUNDS * STEP] * 4)
 
 

@@ -343,6 +343,8 @@ class ScriptSeat:
             self.start(partial(self.meeting.call_server, name, lambda: self.missed.is_over))
         if name is not None and not self.is_server:
             self.start(self.missed.watch)
+        if self.was_finished and self.is_server:  # See `_before_round`.
+            self.comparison.has_begun = True
         if self.was_finished and not self.course.has_server:
             # No course dials for this node now, and a late site may have long pauses between its own attempts.
             dial_remembered(self.node, remembered(self.home.path, self.node.id, COURSE_RUN))
@@ -419,6 +421,8 @@ class ScriptSeat:
 
     async def _before_round(self, round: int) -> None:
         """Store and hand out the mean of the round before this one, which is committed now."""
+        if self.is_server:  # A first site that was left out may come after all others have gone, and asks.
+            self.comparison.has_begun = True
         await self.newer.begin_round(round)
         await self.desk.publish(round)
         # Without `hears_all`, the user wants no slow site to hold up a round.

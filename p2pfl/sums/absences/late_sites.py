@@ -202,7 +202,8 @@ class LateSites:
         self._note = note
         self._node.dismissed = dict(note.dismissed)
         self.show_note()
-        self._node.notify_change()
+        if author is not self:  # for `watch`; at a leader, a change would also restart the time of its own wait
+            self._node.notify_change()
 
     def confirms(self, host: Peer) -> bool:
         """Whether a host is dismissed by this site's own operator too, and not only by the leader's word.

@@ -74,6 +74,7 @@ from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
+from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop
 from p2pfl.script.star_and_ring.call_member import CallMember, StageRouter
@@ -139,6 +140,7 @@ OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk, NewerModel)  # see that file 
 OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see script/star_and_ring/test_ends.py
 OF_A_NEW_LOOP = (FirstComparison,)  # only for members; see script/backend/test_first_comparison.py
 OF_A_STOPPED_RUN = (RunStop,)  # only for members; see script/backend/test_run_stop.py
+OF_A_KEPT_ROUND = (BestModels,)  # only for members; see script/loop/test_best_round.py
 OF_A_RELAY = (RelayNode,)
 # They read no rows; see studies.
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, ScriptProgressBook, StoppedJobs, LinkCarrier)
@@ -586,6 +588,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
         *OF_A_FINISHED_RUN,
         *OF_A_NEW_LOOP,
         *OF_A_STOPPED_RUN,
+        *OF_A_KEPT_ROUND,
         *OF_A_RELAY,
         *OF_A_SERVICE,
     }

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import ConfigError, SumLost, UserError
+from p2pfl.errors import ConfigError, RemoteError, SumLost, UserError
 from p2pfl.script.backend.best_models import BestModels, CompareBest, FetchBest
 from p2pfl.script.backend.interface import RoundMean
 from p2pfl.script.peers.loop_calls import LoopCalls
 from p2pfl.script.stored.group_model import stored_model
-from tests.group.members import Hosts, as_after_a_kill
+from tests.group.members import Hosts, as_after_a_kill, until
 from tests.script.backend.test_run_stop import ends_of, stored_values
 from tests.script.star_and_ring.embedded import SERVER, SITES, places
 
@@ -185,6 +185,25 @@ async def test_a_server_takes_no_model_from_a_site(tmp_path, monkeypatch):
     async with places("memory") as where:
         assert await ends_of(where, "star", program, tmp_path) == pytest.approx([5] * SITES)
     assert FetchBest not in asked and not [*tmp_path.rglob("best-model-*")]
+
+
+@costly
+async def test_a_stranger_neither_gets_nor_changes_it():
+    hosts = Hosts(3)
+    means = Means(1)
+    for number in range(3):
+        hosts.start(number, script(3, means))
+    await means.reached.wait()
+    role = next(role for role in hosts.nodes[0].roles if isinstance(role, BestModels))
+    async with hosts.node(3) as stranger:
+        stranger.dispatch.expecting = True
+        stranger.dialler.want_address("host0")
+        site = stranger.peer(hosts.nodes[0].id)
+        await until(lambda: site.connected)
+        assert (await site.ask(CompareBest(role._loop, 99))).rounds == 0 < role.rounds < 99
+        with pytest.raises(RemoteError):
+            await site.ask(FetchBest(role._loop))
+        assert await hosts.outcomes() == [means[2][0]] * 3
 
 
 @pytest.mark.parametrize(

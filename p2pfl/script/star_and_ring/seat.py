@@ -343,9 +343,14 @@ class ScriptSeat:
             self.start(partial(self.meeting.call_server, name, lambda: self.missed.is_over))
         if name is not None and not self.is_server:
             self.start(self.missed.watch)
-        if self.was_finished and self.is_server:  # See `_before_round`.
+        if self.was_finished:
+            self._expect_late_sites()
+
+    def _expect_late_sites(self) -> None:
+        """Let the sites that have missed the end of this run get to it."""
+        if self.is_server:  # See `_before_round`.
             self.comparison.has_begun = True
-        if self.was_finished and not self.course.has_server:
+        if not self.course.has_server:
             # No course dials for this node now, and a late site may have long pauses between its own attempts.
             dial_remembered(self.node, remembered(self.home.path, self.node.id, COURSE_RUN))
 

@@ -97,6 +97,7 @@ from p2pfl.studies.runners.training_links import LinkCarrier
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.trainings.slots import SlotLeases
 from p2pfl.sums.absences.exchange import ConsentExchange
+from p2pfl.sums.absences.late_sites import LateSites
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
@@ -141,6 +142,7 @@ OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see scrip
 OF_A_NEW_LOOP = (FirstComparison,)  # only for members; see script/backend/test_first_comparison.py
 OF_A_STOPPED_RUN = (RunStop,)  # only for members; see script/backend/test_run_stop.py
 OF_A_KEPT_ROUND = (BestModels,)  # only for members; see script/loop/test_best_round.py
+OF_LATE_SITES = (LateSites,)  # only for members and the leader; see script/star_and_ring/test_late_sites.py
 OF_A_RELAY = (RelayNode,)
 # They read no rows; see studies.
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, ScriptProgressBook, StoppedJobs, LinkCarrier)
@@ -589,6 +591,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
         *OF_A_NEW_LOOP,
         *OF_A_STOPPED_RUN,
         *OF_A_KEPT_ROUND,
+        *OF_LATE_SITES,
         *OF_A_RELAY,
         *OF_A_SERVICE,
     }

@@ -16,8 +16,8 @@ from p2pfl.data.specs import DataSpec, is_named
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "GUARDED", "HARMLESS", "NEEDS_DATA", "NO_FILE", "Reach", "bare_part", "code_notes", "host_part", "reaches",
-    "refuse_code_from_elsewhere", "refuse_foreign_code", "refuse_other_course", "with_sources",
+    "GUARDED", "HARMLESS", "NEEDS_DATA", "NO_FILE", "Reach", "bare_part", "bare_reaches", "code_notes",
+    "host_part", "reaches", "refuse_code_from_elsewhere", "refuse_foreign_code", "refuse_other_course", "with_sources",
 ]  # fmt: skip
 
 NO_FILE = "./no-data"
@@ -65,9 +65,14 @@ def bare_part(course: Config[Any], own: Config[Any] | None, allowed: Collection[
     if own is not None:
         refuse_other_course(own, to_mapping(course))
         return own
-    refuse("the peer's course", (reach for reach in reaches(course) if not reach.field.startswith(_UNUSED)), allowed)
+    refuse("the peer's course", bare_reaches(course), allowed)
     data, model = replace(course.data, files=()), replace(course.model, start="")
     return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
+
+
+def bare_reaches(config: Config[Any]) -> Iterator[Reach]:
+    """As `reaches`, but only those that a host uses which neither builds the course's model nor reads its data."""
+    return (reach for reach in reaches(config) if not reach.field.startswith(_UNUSED))
 
 
 def refuse_other_course(own: Config[Any], theirs: Mapping[str, Any]) -> None:

@@ -41,7 +41,7 @@ class PrivacyReport:
     """Number of rounds charged, over all runs with the same data."""
     epsilon: float
     valid: bool
-    """False if others could draw the noise again."""
+    """False if others could draw the noise again, or if values leave without it."""
     run_rounds: int
     """Number of rounds of this run that were charged."""
     run_epsilon: float
@@ -52,8 +52,12 @@ class PrivacyReport:
     """The epsilon of runs on the same data with other units, by their data.person, which is empty for single rows."""
     steered_by: str = ""
     """The setting by which the held-out rows of a leading site decide, without noise; empty if there is none."""
+    voided_by: str = ""
+    """The values that leave without noise, so that no epsilon holds; empty if there are none."""
 
     def __str__(self) -> str:
+        if self.voided_by:
+            return f"privacy {self.mode}: no epsilon holds, because {self.voided_by} get no noise."
         warning = "" if self.valid else "NOT VALID, the noise follows from the seed: "
         whole = self.unit == _NODE
         who = "each node with all its data" if whole else f"each {self.unit.partition(' ')[2]}"

@@ -18,6 +18,7 @@ Word = Literal[
     "mixed_masks",
     "negative_variance",
     "no_epsilon",
+    "other_code",
     "other_first_weights",
     "own_weights",
     "seeded_noise",

@@ -35,8 +35,7 @@ def guard(kind: Any) -> None:
     require(not isinstance(kind.remembered, str), f"{name}.remembered is a text; write ({kind.remembered!r},)")
     saves = bool(kind.remembered or kind._remembered) or kind.state is not ours[-1].state
     assigned = sorted({found for key in methods if not key.endswith("init__") for found in _assigned(methods[key])})
-    if assigned and not saves and "remembered" not in own:
-        log.warning("%s loses its attributes at a checkpoint or restart; set remembered = %r", name, tuple(assigned))
+    kind._unsaved = () if saves or "remembered" in own else tuple(assigned)
     for hook, method in methods.items():
         if hook[0] != "_" and hook not in ("state", "resume") and any(hook in vars(base) for base in ours):
             setattr(kind, hook, _copying(method))

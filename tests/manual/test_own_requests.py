@@ -53,7 +53,17 @@ def test_it_equals_a_loop_and_sends_no_plain_update(tmp_path, caplog):
     assert len(seats) == 12 and len(set(seats)) > 4
     expected = asyncio.run(by_hand([seats[:4], seats[4:8], seats[8:]]))
     torch.testing.assert_close(run.outcome.params, expected, atol=2e-5, rtol=0)
-    assert run.senders(Masked) and not run.senders(Update) and "not masked" in caplog.text
+    assert run.senders(Masked) and not run.senders(Update) and not caplog.text
+
+
+@pytest.mark.costly
+def test_a_simulation_reports_no_epsilon(tmp_path):
+    noise = {"privacy": {"mode": "ldp", "epsilon": 5.0}}
+    setup = prepare(from_mapping({"course": {"name": written(tmp_path), "rounds": 1}, **TABLES, **noise}))
+    simulate(setup)
+    report = setup.report()
+    assert not report.valid and report.epsilon == report.run_epsilon == float("inf")
+    assert "no epsilon" in str(report) and "Probed.probe" in str(report)
 
 
 def test_a_server_that_trains_answers_too(tmp_path):
@@ -96,6 +106,7 @@ async def test_hosts_equal_the_simulation(tmp_path):
         for seat in "12345":
             options = ["--peers", address, "--listen", ":0", "--seat", seat, "--code", name, "--compute", "inline"]
             options.append("--may-be-left-out")  # the course samples its sites
+            options.append("--accept=unmasked")  # for the replies
             sites.create_task(TrainerNode(*host_command([*options, *places(tmp_path / seat)])).run())
         found = load_file((await run).path / "model.safetensors")
     outcome = await asyncio.to_thread(simulate, prepare(load_config(tmp_path / "course.toml", code=[name])))
@@ -103,6 +114,7 @@ async def test_hosts_equal_the_simulation(tmp_path):
     torch.testing.assert_close(weight, outcome.params[: len(weight)], atol=2e-5, rtol=0)
     kinds = {kind for seat in range(1, 6) for kind in sent(tmp_path, seat)}
     assert Reveals.MASKED_UPDATE in kinds and Reveals.UPDATE not in kinds
+    assert [file.read_text() for file in tmp_path.rglob("accepted.txt")] == ["unmasked\n"] * 5
 
 
 async def test_a_client_answers_only_its_server(tmp_path):

@@ -108,8 +108,12 @@ def test_only_clients_without_a_state_sleep(tmp_path: Path, line: str, step: str
 
 
 def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    course(own(tmp_path, "Training", TRAIN.format("self.last = x")))
-    assert "remembered = ('last',)" in caplog.text
+    keeps, pausing = TRAIN.format("self.last = x"), Checkpoint(RunTotals(every=1))
+    setup = course(own(tmp_path, "Training", keeps))
+    with pytest.raises(ConfigError, match=r"remembered = \('last',\)"):
+        simulate(setup, start=pausing)
+    declared = course(own(tmp_path, "Training", "remembered = ()", keeps))
+    assert simulate(declared, start=pausing).params.equal(simulate(setup).params) and not caplog.text
     with pytest.raises(ConfigError, match=r"remembered.*seen"):
         type("Half", (Training,), {"remembered": ("seen",), "seen": []})().state()
     with pytest.raises(ConfigError, match="remembered"):

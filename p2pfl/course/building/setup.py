@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.bounds import ENDLESS
 from p2pfl.compute.inline import Inline
+from p2pfl.course.building.own_algorithm import bare_replies
 from p2pfl.course.building.seats import training_seats, trains_in_part
 from p2pfl.course.config import Config, with_host_trains, with_settled_weights
 from p2pfl.course.kinds import CourseKind, kind_of_algorithm
@@ -22,7 +24,7 @@ from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.specs import BY_CLIENTS, Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
-from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
+from p2pfl.rounds.algorithm import Algorithm, Remembering, Resumes, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.topology.graph import OPEN
@@ -74,6 +76,8 @@ class Setup:
     """The test rows of all sites, in a simulation in which they bring their own. Empty: those of `dataset`."""
     host_nodes: Mapping[str, NodeSpec] = field(default_factory=dict, kw_only=True)
     """The training settings that this host has chosen, in place of [nodes]; see `with_host_train`."""
+    own_halves: list[type[Remembering]] = field(default_factory=list, kw_only=True, compare=False, repr=False)
+    """The halves of a user's algorithm that `check` has found: the server's, and a client's if data are here."""
     trains: TrainSpecs = field(init=False, compare=False)
     """The training settings by seat."""
     adversary: Adversary | None = field(init=False, compare=False)
@@ -237,7 +241,10 @@ class Setup:
 
     def report(self) -> PrivacyReport | None:
         """The privacy budget that the seats have spent, if there is a bound."""
-        return None if self.budgets is None else self.budgets.report()
+        report = None if self.budgets is None else self.budgets.report()
+        if report is not None and (replies := bare_replies(self.own_halves)):
+            return replace(report, epsilon=math.inf, run_epsilon=math.inf, valid=False, voided_by=replies)
+        return report
 
     @property
     def noise_warnings(self) -> tuple[str, ...]:
@@ -351,6 +358,9 @@ class Setup:
             varied = {} if self.variants is None else {own: seat for seat, own in self.variants.seats.items()}
             for seat in self.tables or (0, *varied.values()):
                 self.algorithm.check(self.context(seat, Inline()))
+            if ":" in name and self.kind.trains:
+                contexts = (self.context(seat, Inline()) for seat in sorted({0, min(self.shards, default=0)}))
+                self.own_halves[:] = (half for context in contexts for half in self.algorithm.halves(context))
         except P2pflError:
             raise
         except Exception as error:

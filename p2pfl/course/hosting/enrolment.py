@@ -145,7 +145,7 @@ class Enrolment:
         setup, say = enrolled.setup, self.display.line
         self._serve_first_model(setup, lambda peer: True)  # any node that may link may also claim a seat
         if self.founder.seat_allocator is None:  # the author has done the rest while it founded the run
-            self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
+            self.node.add(SourceServer(sources_of(setup.config, is_bare=setup.has_external_model)))
             if setup.config.shape.all_give_seats:
                 self.node.add(self.founder.allocator(setup.config, enrolled.courier.course, enrolled.kept))
             for command in join_lines(self.node, self.options, setup.config.shape):

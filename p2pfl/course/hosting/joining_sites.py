@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,7 @@ from p2pfl.course.hosting.joining.steps import Accepted, Offered, Seated
 from p2pfl.course.hosting.node_process.contact import remembering
 from p2pfl.course.hosting.run_opening import Enrolled, RunOpener
 from p2pfl.course.hosting.site_data import holders_of, terms_of
-from p2pfl.course.hosting.source_files import different_sources
+from p2pfl.course.hosting.source_files import different_sources, sources_of
 from p2pfl.course.identity import differences
 from p2pfl.course.policy.rules import Breach, refuse
 from p2pfl.data.expected_schema import ExpectedSchema
@@ -83,6 +83,15 @@ class _Host(JoiningSite[Enrolled]):
         if not adds_among_peers or options.require != "secure-sum":
             return False
         return not (options.allow or options.allow_file) and len(users_host_list(self.node, options).addresses) <= 1
+
+    async def _compare_code(self, course: CourseText, ours: Mapping[str, str]) -> None:
+        """Stop if a file differs. No hash is stored, so a run resumes once all hosts have the same mended file."""
+        other, whose = course.hub, "the hub"
+        if course.terms.is_hubless and (linked := contacts(self.node, course.run)):
+            other, whose = linked[0].id, linked[0].label
+        if names := await different_sources(self.node, other, ours):
+            cause = f"the code in {', '.join(names)} differs from that of {whose}, so they would train different things"
+            self.policy.stop("other_code", cause, "start all hosts with the same code")
 
 
 class _DataHost(_Host):
@@ -149,11 +158,7 @@ class _DataHost(_Host):
         elif setup is not None and self.site.is_raw(setup):
             setup = await self.site.read(config, seat, like, raw=setup)
         setup = setup or await self.opener.prepared(config, seat, like, seated.before)
-        other, whose = course.hub, "the hub"
-        if course.terms.is_hubless and (linked := contacts(self.node, course.run)):
-            other, whose = linked[0].id, linked[0].label
-        for name in await different_sources(self.node, other, config):
-            self.policy.warn(f"{name} differs from that of {whose}, so results may differ; use the same file on all")
+        await self._compare_code(course, sources_of(config))
         await asyncio.to_thread(check_model, setup, course)
         return await self.opener.enrolled(seated, setup)
 
@@ -195,6 +200,7 @@ class _ExternalModelHost(_Host):
         course, seat, first = seated.course, seated.own.seat, self._first
         config = self.opener.own_part(course)
         self.policy.check(terms_of(config), self.site.before_reading(config, seat, course.columns))
+        await self._compare_code(course, sources_of(config, is_bare=True))
         if isinstance(first, ModelLayout) and self._needs_no_download(config, first):
             first = await with_own_weights(first, self._own_first) or first
         if isinstance(first, ModelLayout):

@@ -10,6 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from p2pfl.course.building.own_algorithm import bare_replies, unsaved_state
 from p2pfl.course.building.seats import told_kind
 from p2pfl.course.building.setup import Setup
 from p2pfl.course.config import Config, changed_settings, to_mapping, with_host_trains
@@ -150,9 +151,11 @@ class RunOpener(Joiner):
     async def enrolled(self, seated: Seated, setup: Setup) -> Enrolled:
         """Open the privacy ledger and the folder, and store the hosts' agreement about their data and this host's rows.
 
-        Raises PolicyError if the run is new on this host, and the budget allows none of its rounds.
+        Raises PolicyError if the run is new on this host, and the budget allows none of its rounds. Also for a harm of
+        a user's algorithm that this site has not accepted.
         """
         seat, kind, is_external = seated.own.seat, seated.course.kind, setup.has_external_model
+        self._check_own_algorithm(setup, seat)
         if setup.budgets is not None:
             setup = await self.files.open(partial(self._with_ledger, seated, setup))
         ready = seated.ready(kept := await self.folder(seated, setup.config))
@@ -173,6 +176,17 @@ class RunOpener(Joiner):
         if self.data.train:
             self.display.line(f"this site trains with {as_options(self.data.train)}, as course.hosts_may_set allows")
         return Enrolled(ready.courier, kept, own, export, self.files.close)
+
+    def _check_own_algorithm(self, setup: Setup, seat: int) -> None:
+        if problem := unsaved_state(setup.own_halves):
+            self.policy.stop("unsaved_state", *problem)
+        if setup.data_of(seat) is None or not (replies := bare_replies(setup.own_halves)):
+            return
+        cure = "send those values in the payload of the update"
+        if seat and terms_of(setup.config).sums:  # the replies of a server that trains stay on its host
+            self.policy.stop("unmasked", f"{replies} are not masked, so the server would see this site's own", cure)
+        if not setup.config.privacy.plain:
+            self.policy.stop("no_epsilon", f"{replies} get no noise, which would void the epsilon", cure)
 
     def _tell_share(self, setup: Setup, seated: Seated) -> None:
         """Say which of its rows this host uses, unless the course says that it uses all."""

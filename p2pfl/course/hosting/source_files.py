@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from p2pfl.course.config import Config
-from p2pfl.course.permission import reaches
+from p2pfl.course.permission import bare_reaches, reaches
 from p2pfl.errors import LinkError, RemoteError
 from p2pfl.learn.import_path import source_hash
 from p2pfl.node.node import Node
@@ -46,23 +46,26 @@ class SourceServer:
         return self._sources
 
 
-def common_code(config: Config[Any]) -> list[str]:
-    """The import paths in a course that all hosts use. A function that loads data is each host's own."""
-    return [reach.value for reach in reaches(config) if reach.is_code and not reach.is_source]
+def common_code(config: Config[Any], *, is_bare: bool = False) -> list[str]:
+    """The import paths in a course that all hosts use. A function that loads data is each host's own.
+
+    `is_bare`: only those of a host with an external model. Its user has not allowed the others, so it opens none.
+    """
+    found = bare_reaches(config) if is_bare else reaches(config)
+    return [reach.value for reach in found if reach.is_code and not reach.is_source]
 
 
-def sources_of(config: Config[Any]) -> dict[str, str]:
+def sources_of(config: Config[Any], *, is_bare: bool = False) -> dict[str, str]:
     """The hashes of the source files of `common_code`, by the part of an import path before the colon."""
-    names = dict.fromkeys(path.rpartition(":")[0] for path in common_code(config))
+    names = dict.fromkeys(path.rpartition(":")[0] for path in common_code(config, is_bare=is_bare))
     return {name: found for name in names if (found := source_hash(name))}
 
 
-async def different_sources(node: Node, first: str, config: Config[Any]) -> list[str]:
-    """The source files of a course that differ from those of the node with the peer id `first`, usually the hub.
+async def different_sources(node: Node, first: str, ours: Mapping[str, str]) -> list[str]:
+    """The source files in `ours` that differ from those of the node with the peer id `first`, usually the hub.
 
     Empty if that node cannot tell, because it is not linked.
     """
-    ours = sources_of(config)
     if not ours or not node.peer(first).connected:
         return []
     with suppress(RemoteError, LinkError, TimeoutError):

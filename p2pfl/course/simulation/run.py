@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.modes import default_modes
 from p2pfl.course.build import Setup
+from p2pfl.course.building.own_algorithm import unsaved_state
 from p2pfl.course.config import check_end, seat_tables
 from p2pfl.course.runs.over_seeds import kept_by
 from p2pfl.course.simulation.added_roles import AddedRoles
@@ -192,6 +193,8 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     """
     check_end(setup.config)
     reached, training = start or Checkpoint(), None
+    if (reached.standing.every or reached.standing.round) and (problem := unsaved_state(setup.own_halves)):
+        raise ConfigError("; ".join(problem))  # each checkpoint makes the roles anew
     if setup.budgets is not None and not reached.standing.round:
         setup.budgets.begin_again()
     if setup.kind.trains:

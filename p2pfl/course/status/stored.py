@@ -174,6 +174,8 @@ def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
     shape, privacy = CourseShape(result.config), result.report.get("privacy", {})
     if "privacy" in result.config and shape.noise_mode == "plain":
         return NO_NOISE, None
+    if voided_by := privacy.get("voided_by"):
+        return PrivacyAnswer("No guarantee", f"No epsilon holds, because {voided_by} get no noise."), None
     if privacy.get("epsilon") is None:
         return PrivacyAnswer(detail="The folder has no report of it."), None
     if not privacy.get("valid"):

@@ -13,7 +13,7 @@ from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces
 from p2pfl.privacy.spec import COORDINATED
-from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
+from p2pfl.rounds.algorithm import Algorithm, Remembering, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.election.seat_parts import SeatParts
@@ -24,7 +24,7 @@ from p2pfl.rounds.privacy_names import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.best_personal import BestAnnouncer, PersonalBest, clients_keep_best, may_keep_best
 from p2pfl.rounds.server.client import Trainer, duties_of
-from p2pfl.rounds.server.own_requests import answering_roles, check_own_requests
+from p2pfl.rounds.server.own_requests import answering_roles, check_own_requests, innermost
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.seatwise import SeatwiseServer, SingleAggregation
@@ -278,6 +278,13 @@ def server_algorithm(
         context.settings.rules.sampling.sampler()  # raises if it names no function
         _parts(context, found, server)
 
+    def halves(context: SeatContext) -> Collection[type[Remembering]]:
+        found = checked(context)
+        played = [found.local() if context.seat else found.central()]
+        if context.settings.server_trains and not context.seat and context.learner.shard is not None:
+            played.append(found.local())
+        return [type(innermost(half)) for half in played]
+
     def sleepers(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
         keeps = (remembers(settings) if callable(remembers) else remembers) or bool(CommonSettings(settings).private)
         return () if keeps else sleepers_of(topology, settings)
@@ -293,6 +300,6 @@ def server_algorithm(
     algorithm = Algorithm(
         name, settings, (server, Trainer), roles_of, clients_of, "star", star_needed, sleepers,
         compresses=fits or needs_no_start, others=partial(other_roles, server=server),
-        privacy=COORDINATED if fits else (), traits=traits, check=check,
+        privacy=COORDINATED if fits else (), traits=traits, check=check, halves=halves,
     )  # fmt: skip
     return algorithm

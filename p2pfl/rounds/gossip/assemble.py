@@ -123,6 +123,7 @@ def gossip_algorithm(
         compresses=compresses,
         traits=declared,
         check=strategy,
+        halves=lambda context: [type(steps(context))],
     )
     return algorithm
 

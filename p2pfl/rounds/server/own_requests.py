@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from functools import cache
 from typing import Any
 
@@ -19,8 +18,6 @@ from p2pfl.rounds.server.strategy import Averaging, Strategy, Training, WrappedA
 from p2pfl.wire.message import Request, handled_by, handlers_of
 
 __all__ = ["answering_roles", "ask_cohort", "check_own_requests", "innermost"]
-
-log = logging.getLogger("p2pfl.rounds")
 
 
 def innermost(half: Averaging | Training) -> Any:
@@ -39,8 +36,6 @@ def check_own_requests(context: SeatContext, strategy: Strategy, *, has_rounds: 
     require(has_rounds, f"{hook} needs the usual server; leave out the argument `server` of server_algorithm")
     elected = f"course.coordinator elects a leader, but the other peers would not get the replies of {hook}"
     require(settings.coordinator == "fixed", f"{elected}; set it to 'fixed'")
-    if settings.privacy != "plain" or not context.privacy.plain:
-        log.warning("the replies to %s are not masked, and get no noise", hook)
 
 
 async def ask_cohort(node: Node, clients: Clients, cohort: Cohort, round: int, request: Request[Any]) -> dict[int, Any]:

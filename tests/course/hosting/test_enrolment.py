@@ -46,6 +46,7 @@ class Site:
         self.network = MemoryNetwork()
         self.base = base
         self.lines: list[str] = []
+        self.code: driver.OwnCode | None = None  # of all hosts but the hub
 
     def node(self, name: str) -> Node:
         node = make(self.network, name, listen=name, peers=[] if name == "hub" else ["hub"], settings=QUIET)
@@ -57,8 +58,8 @@ class Site:
         own |= {"unmasked": True, "min_rows": 1, **options}  # some tables here have two rows
         display = Display(as_json=False, total=1)
         display.line = self.lines.append  # type: ignore[method-assign]  # what a person would read
-        config = self.config if node.id == "hub" else None
-        enrolled = await Enrolment(node, NodeOptions(**own), config, data, display).enrol()  # type: ignore[arg-type]  # by name
+        config, code = (self.config, None) if node.id == "hub" else (None, self.code)
+        enrolled = await Enrolment(node, NodeOptions(**own), config, data, display, code=code).enrol()  # type: ignore[arg-type]  # by name
         node.add(enrolled.courier)
         await node.members.announce(seat=enrolled.kept.mark.seat, run=enrolled.kept.mark.run)
         return enrolled
@@ -327,7 +328,7 @@ async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tm
             with pytest.raises(ConfigError, match=rf"the peer's course has {field} '{code}' .code .*--code {code}"):
                 await site.enrol(a, local)
         assert not trap.ran
-        before = await site.enrol(a, data, code=(code,))
+        before = await site.enrol(a, data, code=(code,), accept=("other_code",))  # arming has changed the file
         assert trap.ran
         await before.kept.journal.commit(Commit(4, {"params": torch.ones(2)}))
         end(first, before)
@@ -342,18 +343,6 @@ async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tm
             assert after.kept.mark == before.kept.mark
             await after.kept.journal.commit(Commit(5, {"params": torch.ones(2)}, final=not final))
             end(after)
-
-
-async def test_a_host_is_told_that_its_code_differs(tmp_path: Path) -> None:
-    trap = Trap(tmp_path / "mine.py")
-    site = Site(tmp_path, from_mapping({**to_mapping(CONFIG), "model": {"name": trap.model}}))
-    async with site.node("hub") as hub, site.node("a") as a, site.node("b") as b:
-        first, same = await site.enrol(hub), await site.enrol(a, code=(trap.model,))
-        assert not any(line.startswith("WARNING") for line in site.lines)
-        trap.arm()
-        end(first, same, await site.enrol(b, code=(trap.model,)))
-    (said,) = (line for line in site.lines if line.startswith("WARNING"))
-    assert said.startswith(f"WARNING: {trap.file} differs from that of the hub")
 
 
 def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:

@@ -65,6 +65,7 @@ class PolicyCheck:
     sums_file: Path | None = None
     """The record of a script's masked sums, in its own folder; None: the host's, which all its courses share."""
     _words: tuple[Word, ...] = field(default=(), init=False)  # those that the last review has needed
+    _words_of_stops: set[Word] = field(default_factory=set, init=False)
     _has_told_of_strangers: bool = field(default=False, init=False)
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
@@ -104,9 +105,14 @@ class PolicyCheck:
             self._has_told_of_strangers = True
             self.node.emit(event)
 
+    def stop(self, word: Word, cause: str, cure: str) -> None:
+        """Raise PolicyError, unless the site accepts `word`. The run has no folder yet, so `record_words` stores it."""
+        Gate(self.options, None).stop(word, cause, cure)
+        self._words_of_stops.add(word)
+
     def record_words(self, home: Path) -> None:
         """Store the accepted words that the course needs in the folder of its run. Raises JournalError."""
-        for word in self._words:
+        for word in (*self._words, *self._words_of_stops):
             Gate(self.options, home).record(word)
 
     def row_notes(self, terms: Terms) -> list[str]:

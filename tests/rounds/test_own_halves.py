@@ -112,6 +112,9 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.Lo
     setup = course(own(tmp_path, "Training", keeps))
     with pytest.raises(ConfigError, match=r"remembered = \('last',\)"):
         simulate(setup, start=pausing)
+    server = own(tmp_path, "Averaging", "def serve(self, x): self.last = x; return x")
+    with pytest.raises(ConfigError, match=r"remembered = \('last',\)"):
+        simulate(course(server, coordinator="elect"))
     declared = course(own(tmp_path, "Training", "remembered = ()", keeps))
     assert simulate(declared, start=pausing).params.equal(simulate(setup).params) and not caplog.text
     with pytest.raises(ConfigError, match=r"remembered.*seen"):

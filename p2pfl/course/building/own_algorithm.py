@@ -15,7 +15,7 @@ def unsaved_state(halves: Collection[type[Remembering]]) -> tuple[str, str] | No
     for half in halves:
         if half._unsaved:
             cure = f"set remembered = {half._unsaved!r} in that class, or remembered = () if nothing needs saving"
-            return f"{half.__name__} would lose its attributes at a checkpoint or a restart", cure
+            return f"{half.__name__} would lose its attributes at a restart, a checkpoint or an election", cure
     return None
 
 

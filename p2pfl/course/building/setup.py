@@ -77,7 +77,7 @@ class Setup:
     host_nodes: Mapping[str, NodeSpec] = field(default_factory=dict, kw_only=True)
     """The training settings that this host has chosen, in place of [nodes]; see `with_host_train`."""
     own_halves: list[type[Remembering]] = field(default_factory=list, kw_only=True, compare=False, repr=False)
-    """The halves of a user's algorithm that `check` has found: the server's, and a client's if data are here."""
+    """The halves of a user's algorithm that `check` has found: the server's, then a client's if data are here."""
     trains: TrainSpecs = field(init=False, compare=False)
     """The training settings by seat."""
     adversary: Adversary | None = field(init=False, compare=False)

@@ -193,8 +193,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     """
     check_end(setup.config)
     reached, training = start or Checkpoint(), None
-    if (reached.standing.every or reached.standing.round) and (problem := unsaved_state(setup.own_halves)):
-        raise ConfigError("; ".join(problem))  # each checkpoint makes the roles anew
+    _refuse_lost_attributes(setup, reached)
     if setup.budgets is not None and not reached.standing.round:
         setup.budgets.begin_again()
     if setup.kind.trains:
@@ -233,6 +232,18 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         is_judged_by_clients=setup.config.shape.is_judged_by_clients,
         _kept_by=kept_by(setup.config.shape),
     )
+
+
+def _refuse_lost_attributes(setup: Setup, start: Checkpoint) -> None:
+    """Raise ConfigError if this simulation makes a half of a user's algorithm anew, without all its attributes."""
+    if start.standing.every or start.standing.round:
+        remade = setup.own_halves
+    elif setup.config.shape.settings.is_elected:  # the server's half goes on from the state that the peers have agreed
+        remade = setup.own_halves[:1]
+    else:
+        return
+    if problem := unsaved_state(remade):
+        raise ConfigError("; ".join(problem))
 
 
 def _trained(training: SimulatedTraining, vectors: Mapping[int, Tensor], rounds: list[Round]) -> Callable[..., Outcome]:

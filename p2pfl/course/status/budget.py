@@ -109,6 +109,8 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
             return PrivacyAnswer(f"{epsilon:g} for each label", "Columns get no noise. Earlier runs are not counted.")
         plain = facts.shape.noise_mode == "plain"
         return NO_NOISE if plain else PrivacyAnswer(detail="Other nodes add the noise.")
+    if facts.voided_by:
+        return PrivacyAnswer("No guarantee", f"No epsilon holds, because {facts.voided_by} get no noise.")
     if account.plan.spec.deterministic_noise:
         return PrivacyAnswer("No protection", "privacy.deterministic_noise is set, so anybody can subtract the noise.")
     answer = f"{budget.spent:.2f}" if budget.limit is None else f"{budget.spent:.2f} of {budget.limit:g}"

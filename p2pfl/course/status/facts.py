@@ -41,6 +41,8 @@ class CourseFacts:
     topology: Schedule | None = None
     rules: RoundRules | None = None
     account: Account | None = None
+    voided_by: str = ""
+    """See PrivacyReport."""
     mixing_weights: Callable[[], Mapping[int, float]] = dict
     peers: PeerWatch | None = None
     """Only in a course among peers."""

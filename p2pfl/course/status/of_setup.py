@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfl.course.build import Setup
+from p2pfl.course.building.own_algorithm import bare_replies
 from p2pfl.course.config import to_mapping
 from p2pfl.course.status.census import PeerWatch
 from p2pfl.course.status.facts import CourseFacts
@@ -36,6 +37,7 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
         topology=setup.topology,
         rules=settings.rules if isinstance(settings, FedAvgSettings) else None,
         account=None if setup.budgets is None else setup.budgets.accounts.get(seat),
+        voided_by=bare_replies(setup.own_halves),
     )
     if facts.shape.settings.is_elected:
         facts.view = "client"  # until one is elected

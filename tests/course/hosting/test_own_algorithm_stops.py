@@ -36,7 +36,7 @@ async def stop_of(enrolling):
     [
         ({"privacy": "plain"}, {}, ()),
         ({"privacy": "secagg"}, {}, ("unmasked",)),
-        ({"privacy": "secagg"}, {"privacy": {"mode": "ldp", "epsilon": 5.0}}, ("unmasked", "no_epsilon")),
+        ({"privacy": "secagg"}, {"privacy": {"mode": "ddp", "epsilon": 5.0}}, ("unmasked", "no_epsilon")),
         ({"privacy": "plain"}, {"privacy": {"mode": "cdp", "epsilon": 5.0}}, ("no_epsilon",)),
     ],
 )
@@ -98,6 +98,6 @@ async def test_other_code_stops_a_host_until_it_is_mended(tmp_path, is_bare):
         assert await stop_of(site.enrol(a, code=code)) == "other_code"
         trap.file.write_bytes(mended)
         after = await site.enrol(a, code=code)
-        assert after.kept.mark == before.kept.mark and after.kept.journal.last().round == 1
+        assert after.kept.mark == before.kept.mark and after.kept.journal.last().rounds == 1
         end(first, after)
     assert not any(line.startswith("WARNING") for line in site.lines)

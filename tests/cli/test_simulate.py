@@ -78,7 +78,7 @@ def test_the_report_tells_what_privacy_has_cost(tmp_path: Path, capsys: pytest.C
     assert isinstance(report, dict)
     assert set(report) == {
         "mode", "unit", "adjacency", "delta", "sampling", "view", "accountant", "clip", "noise_multiplier", "rounds",
-        "epsilon", "valid", "run_rounds", "run_epsilon", "public", "other_units", "steered_by",
+        "epsilon", "valid", "run_rounds", "run_epsilon", "public", "other_units", "steered_by", "voided_by",
     }  # fmt: skip
     assert report["rounds"] == 2
     assert report["epsilon"] == epsilon_of(math.sqrt(2) / 2, report["delta"])

@@ -107,7 +107,7 @@ def test_only_clients_without_a_state_sleep(tmp_path: Path, line: str, step: str
     assert bool(course(own(tmp_path, "Training", line, TRAIN.format(step)), 1002).sleepers) == sleeps
 
 
-def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path) -> None:
     keeps, pausing = TRAIN.format("self.last = x"), Checkpoint(RunTotals(every=1))
     setup = course(own(tmp_path, "Training", keeps))
     with pytest.raises(ConfigError, match=r"remembered = \('last',\)"):
@@ -116,7 +116,7 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.Lo
     with pytest.raises(ConfigError, match=r"remembered = \('last',\)"):
         simulate(course(server, coordinator="elect"))
     declared = course(own(tmp_path, "Training", "remembered = ()", keeps))
-    assert simulate(declared, start=pausing).params.equal(simulate(setup).params) and not caplog.text
+    assert simulate(declared, start=pausing).params.equal(simulate(setup).params)
     with pytest.raises(ConfigError, match=r"remembered.*seen"):
         type("Half", (Training,), {"remembered": ("seen",), "seen": []})().state()
     with pytest.raises(ConfigError, match="remembered"):

@@ -25,8 +25,10 @@ def bare_replies(halves: Collection[type[Remembering]]) -> str:
         return ""
     from p2pfl.rounds.server.strategy import Averaging, Training  # noqa: PLC0415 - loads torch
 
-    if clients := [half for half in halves if issubclass(half, Training)]:
-        return next((f"the replies of {half.__name__}.{name}" for half in clients for name, _ in handled_by(half)), "")
+    for half in halves:
+        if issubclass(half, Training):
+            handlers = handled_by(half)  # type: ignore[arg-type]  # a class hashes
+            return f"the replies of {half.__name__}.{handlers[0][0]}" if handlers else ""
     for half in halves:  # a hub without data has no client's half, but reports the epsilon of central noise
         if issubclass(half, Averaging) and half.before_training is not Averaging.before_training:
             return f"the replies to {half.__name__}.before_training"

@@ -198,6 +198,8 @@ class LateSites:
             self._spend_orders({*self._note.late, *self._note.dismissed} - {*note.late, *note.dismissed})
         self._author = author
         if note == self._note:
+            if self.names and exchange_of(self._node) is not None:  # the operator may have excused one of them
+                self.show_note()
             return
         self._note = note
         self._node.dismissed = dict(note.dismissed)
@@ -218,8 +220,16 @@ class LateSites:
         return False
 
     def show_note(self) -> None:
-        """Name the sites that the leader calls late."""
-        self._show(safe_names({site: name for site, name in self._note.late.items() if site != self._node.id}))
+        """Name the sites that the leader calls late, and those that were dismissed while this site was away."""
+        late = self._note.late | self._unexcused()
+        self._show(safe_names({site: name for site, name in late.items() if site != self._node.id}))
+
+    def _unexcused(self) -> dict[str, str]:
+        """The dismissed sites without which this site adds to no masked sum, until its own operator leaves them out."""
+        exchange = exchange_of(self._node)
+        if exchange is None or self._place.folder is None:
+            return {}
+        return {site: exchange.name_of(site) for site in self._note.dismissed if not exchange.rule.excuses(site)}
 
     def _show(self, names: dict[str, str]) -> None:
         if names == self.names:

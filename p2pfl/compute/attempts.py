@@ -29,6 +29,11 @@ class Attempts:
         """The seats whose trainings have all failed, with the last error of each."""
         return {seat: reason for seat, reason in sorted(self._failures.items()) if seat not in self._trained}
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether any training has failed."""
+        return bool(self._failures)
+
     def on(self, seat: int, compute: Compute) -> Compute:
         """Wrap a compute, to record the trainings of this seat."""
         return Watched(compute, partial(self._note, seat))

@@ -42,6 +42,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.optimizers import memory_numel
 from p2pfl.learn.training.train import FitResult
+from p2pfl.system.inherited import InheritedDescriptors
 
 __all__ = ["Forked", "JobBatch", "Known", "settle"]
 
@@ -126,11 +127,12 @@ class Forked:
 
     def start(self) -> None:
         """Fork the process, with all models and data known now."""
+        inherited = InheritedDescriptors()
         near, far = multiprocessing.Pipe()
         things = tuple(self._known.things)
         fork = multiprocessing.get_context("fork")
         with far, unused(things) as held, ExitStack() as on_failure:
-            process = fork.Process(target=_serve, args=(far, near, held, self._arena, things), daemon=True)
+            process = fork.Process(target=_serve, args=(far, near, held, inherited, self._arena, things), daemon=True)
             on_failure.enter_context(near)
             process.start()
             on_failure.pop_all()
@@ -288,12 +290,14 @@ def _serve(
     pipe: Connection[Any, Any],
     near: Connection[Any, Any],
     held: ExitStack,
+    inherited: InheritedDescriptors,
     arena: SharedMemoryPool,
     things: Sequence[Thing],
 ) -> None:
     """Run jobs until the parent asks to stop, or is gone."""
     near.close()  # otherwise the pipe would not close with the parent
     held.close()
+    inherited.separate()
     limit_openmp()
     settle()
     orders = msgspec.msgpack.Decoder(_Order)

@@ -16,7 +16,8 @@ from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses, Unsendable
-from p2pfl.compute.worker_pool import Portable, WorkerPool, shared_vectors
+from p2pfl.compute.threads import Threads
+from p2pfl.compute.worker_pool import Portable, WorkerPool, is_raised_by_job, shared_vectors
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
 from p2pfl.learn.model import Model
@@ -43,6 +44,8 @@ class Processes(ListCompute):
         self._forks = _Forks(self.parallel) if can_fork() else None
         self._fresh: DeviceProcesses | None = None
         self._polars: PolarsSearch | None = PolarsSearch()  # None once its jobs could not be sent
+        self._here: Threads | None = None
+        self._are_forks_unfit = False
         self._closed = False
 
     def start(self, things: Iterable[Model | Dataset] = ()) -> None:
@@ -54,7 +57,7 @@ class Processes(ListCompute):
         if self._forks is None or not can_fork():  # a library may register its device at any time
             return await self._spawned().run_all(jobs)
         if self._polars is None or not self._polars.finds(jobs):
-            return await self._forks.run_all(jobs)
+            return await self._run_in_forks(self._forks, jobs)
         found = await self._spawned().run_all(jobs)
         if unsent := [at for at, each in enumerate(found) if isinstance(each, Unsendable)]:
             if self._polars is not None:
@@ -64,9 +67,27 @@ class Processes(ListCompute):
                 found[at] = result
         return found
 
+    async def _run_in_forks[ResultT](self, forks: _Forks, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+        """A fork lacks this process's connections; see inherited.py. So a job that fails there is tried here."""
+        if self._here is not None and self._are_forks_unfit:
+            return await self._here.run_all(jobs)
+        found = await forks.run_all(jobs)
+        failed = [at for at, each in enumerate(found) if is_raised_by_job(each)]
+        if not failed:
+            return found
+        self._here = self._here or Threads()
+        for at, result in zip(failed, await self._here.run_all([jobs[at] for at in failed]), strict=True):
+            if isinstance(result, Exception):
+                continue
+            if not self._are_forks_unfit:
+                log.warning("the jobs run in this process, since they work here and not in a fork: %s", found[at])
+            self._are_forks_unfit = True
+            found[at] = result
+        return found
+
     async def close(self) -> None:
         self._closed = True
-        for pool in (self._forks, self._fresh):
+        for pool in (self._forks, self._fresh, self._here):
             if pool is not None:
                 await pool.close()
 

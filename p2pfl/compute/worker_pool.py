@@ -26,7 +26,7 @@ from p2pfl.learn.training.train import FitResult
 
 __all__ = [
     "JobFailure", "Outcome", "Portable", "SentOutcome", "Worker", "WorkerLost", "WorkerPool", "WorkersBroken",
-    "received", "sendable", "shared_vectors",
+    "is_raised_by_job", "received", "sendable", "shared_vectors",
 ]  # fmt: skip
 
 Portable = FitJob | EvaluateJob | FeaturesJob
@@ -95,6 +95,11 @@ class JobFailure(msgspec.Struct, array_like=True, tag=True):
         error.add_note(self.traceback)
         error.__cause__ = WorkerMistake(f"{self.text}\n{self.traceback}") if self.is_mistake else None
         return error
+
+
+def is_raised_by_job(found: object) -> bool:
+    """Whether an outcome is a `JobFailure.error`. The errors for dead workers have no traceback as a note."""
+    return isinstance(found, Exception) and hasattr(found, "__notes__")
 
 
 class SentFeatures(msgspec.Struct, array_like=True, tag=True):

@@ -79,6 +79,8 @@ class Outcome:
     """The seats that have failed in every round, each with its last error."""
     broken_workers: str = field(default="", kw_only=True)
     """The error, if workers could not do the last training."""
+    has_failed_training: bool = field(default=False, kw_only=True, compare=False)
+    """Whether any client's training has raised an error, so that its round has gone on without it."""
     own: Mapping[int, Tensor] = field(default_factory=dict)
     """The models of the seats that end with another one than `params`."""
     end: Checkpoint = field(default_factory=Checkpoint)
@@ -258,6 +260,7 @@ def _trained(training: SimulatedTraining, vectors: Mapping[int, Tensor], rounds:
         balance=training.balance,
         hopeless=training.attempts.hopeless,
         broken_workers=training.attempts.broken,
+        has_failed_training=training.attempts.has_failed,
     )
 
 

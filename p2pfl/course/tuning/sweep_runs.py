@@ -35,6 +35,7 @@ from p2pfl.course.tuning.worker import WorkerProcess
 from p2pfl.errors import require
 from p2pfl.sim.report import Round
 from p2pfl.system.capacity import available_cpus, free_ram_bytes, peak_ram_bytes
+from p2pfl.system.inherited import InheritedDescriptors
 
 __all__ = ["RunPool", "SweepRun", "usable_workers"]
 
@@ -173,7 +174,8 @@ class RunPool:
         if run.outcome is None:
             require(_is_forkable(setup), "a library would wait forever in a fork")
             with unused(()) as held:
-                worker = WorkerProcess(multiprocessing.get_context("fork"), partial(_serve, run, setup, held))
+                serve = partial(_serve, run, setup, held, InheritedDescriptors())
+                worker = WorkerProcess(multiprocessing.get_context("fork"), serve)
                 self._running[run] = worker, setup
 
     def _hear(self, earliest: SweepRun) -> None:
@@ -224,7 +226,9 @@ class _SentNotes(NoteLog):
             self._send((said, run))
 
 
-def _serve(run: SweepRun, setup: Setup, held: ExitStack, pipe: Connection[Any, Any]) -> None:
+def _serve(
+    run: SweepRun, setup: Setup, held: ExitStack, inherited: InheritedDescriptors, pipe: Connection[Any, Any]
+) -> None:
     """Make one run in a fork. It sends notes, rounds and the outcome, and after an error it just ends."""
     from p2pfl.compute.fork_safety import limit_openmp  # noqa: PLC0415 - loads torch
     from p2pfl.compute.shipment import Shipment  # noqa: PLC0415 - loads torch
@@ -237,10 +241,13 @@ def _serve(run: SweepRun, setup: Setup, held: ExitStack, pipe: Connection[Any, A
         os._exit(1)
 
     held.close()
+    inherited.separate()
     limit_openmp()
     threading.Thread(target=end_with_parent, daemon=True).start()
     with suppress(Exception, SystemExit):
         outcome = run.simulate(setup, _SentNotes(send), send)
+        if outcome.has_failed_training:  # That may be because a fork lacks its parent's connections.
+            return
         for stream in filter(None, (sys.stdout, sys.stderr)):  # The parent kills it once it has the outcome.
             stream.flush()
         send(outcome)

@@ -18,6 +18,7 @@ from typing import Any
 from p2pfl.errors import MessageError
 from p2pfl.script.simulation.process_state import is_users_spec
 from p2pfl.script.simulation.shared_checks import valid_signatures
+from p2pfl.system.inherited import InheritedDescriptors
 from p2pfl.terminal.script_file import module_files
 from p2pfl.wire.fields import check_fields, has_tensors, is_fixed, is_recursive
 from p2pfl.wire.message import Message
@@ -41,10 +42,11 @@ class _OwnCode(Exception):
 def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
     """Make so many of the imports of the script in `sys.argv`, and of the `further` modules after them.
 
-    An import spoils this process if it fails, starts a thread, or asks which member it is for. The result is then the
-    number of the imports before it, and otherwise None.
+    An import spoils this process if it fails, starts a thread, leaves a file or a connection open, or asks which member
+    it is for. The result is then the number of the imports before it, and otherwise None.
     """
     asked = _watch_identity()
+    open_before = InheritedDescriptors()
     imports = chain(_imports(), ((each, []) for each in further))  # lazy, to see if torch gets loaded
     for number, (module, names) in enumerate(imports):
         if number == most:
@@ -56,7 +58,7 @@ def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
                     import_module(f"{module}.{name}")
         except BaseException:  # noqa: BLE001 - each member raises it again, in its script
             return number
-        if asked or _has_threads():
+        if asked or _has_threads() or InheritedDescriptors().has_more_than(open_before):
             return number
     _fill_caches()
     return None

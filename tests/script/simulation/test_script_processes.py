@@ -93,8 +93,10 @@ def test_launch_deals_the_installed_gpus(monkeypatch, tmp_path, capsys):
         ("", "os.environ.get('P2PFL_RANK')"),
         ("", "sys.argv[1:]"),
         ("", "threading.Thread(target=threading.Event().wait, daemon=True).start()"),
+        ("", "FILE = open(__file__)"),
+        ("", "PIPE = os.pipe()"),
     ],
-    ids=["own code", "variable", "argument", "thread"],
+    ids=["own code", "variable", "argument", "thread", "file", "connection"],
 )
 def test_leading_imports_are_loaded_once_if_that_is_safe(between, late):
     for name, code in (("early", ""), ("late", late)):

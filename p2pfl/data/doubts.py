@@ -28,10 +28,15 @@ def doubt_sentence(name: str, word: str, *, has_dictionary: bool) -> str:
     if has_dictionary:
         code, real = f'missing_values = ["{word}"]', f'real = ["{word}"] to its line in the data dictionary'
         person, computed = f'person = "{name}" in the data dictionary', "`computed` in site.toml"
+    if word == _SCALE:  # Only the sites with the smaller numbers notice two units, and they may be the right ones.
+        anew = "" if has_dictionary else ", and start the hub with --fresh"  # this run's sums have the odd unit
+        return (
+            f"column {name!r} has far larger numbers at some sites than at others; compare the units of all sites, "
+            f"convert the odd one with {computed}{anew}; if they agree, add {real}"
+        )
     findings = {
         REPEATS: f"seems to name persons with several rows; if it does, set {person}",
         TOTAL: "ends with the sum of all cells above; remove the last line if it holds totals",
-        _SCALE: f"varies far less than at all sites together; if any site has another unit, it needs {computed}",
     }
     finding = findings.get(word, f"has {word}, far from all other values; if it means a missing value, add {code}")
     return f"column {name!r} {finding}; otherwise add {real}"

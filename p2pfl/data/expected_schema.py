@@ -220,7 +220,7 @@ class ExpectedSchema:
                 mean, deviation = found
                 # Without a scaling, sites get no deviations. The distance from the pooled mean then stands in.
                 if own.is_far_from(mean, deviation or abs(mean) - own.size):
-                    yield f"in {whose}, {own.doubt}"
+                    yield f"{own.doubt} for {whose}"
 
     def _other_labels(self, dataset: Dataset, whose: str) -> Iterator[str]:
         """The label, if its codes mean something else in these data, or if only one side has codes for classes."""

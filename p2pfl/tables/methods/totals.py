@@ -221,8 +221,13 @@ def take_products(state: KnownTotals, total: Total) -> None:
 def take_scales(state: KnownTotals, told: Sequence[UnmaskedAnswer]) -> None:
     """Raise CourseError if a site doubts a unit. It need not be the odd one, so the others cannot go on without it."""
     if doubting := [each for each in told if each.content]:
-        sites = " and ".join(each.site for each in doubting if each.content == doubting[0].content)
-        raise CourseError(f"at {sites}, {one_line(doubting[0].content.decode(errors='replace'))}")
+        doubt = doubting[0].content
+        smaller = " and ".join(each.site for each in told if each.content == doubt)
+        larger = [each.site for each in told if each.content != doubt]
+        sentence = f"{one_line(doubt.decode(errors='replace'))} at {smaller}"
+        if len(larger) == 1 and len(told) > 2:
+            sentence = f"{larger[0]} differs from all other sites: {sentence}"
+        raise CourseError(sentence)
     state.asked.stage = "cells"
 
 

@@ -41,6 +41,20 @@ async def test_a_host_stops_until_it_has_the_line(tmp_path, capsys, name, line):
     assert "; if it" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("name", ["glm", "fedavg"])
+async def test_grams_at_one_host_are_not_blamed_on_the_two_with_kilograms(tmp_path, name):
+    grams = with_fault(lambda columns: {"kg": [each * 1000 for each in columns["kg"]]})
+    names = {seat: ["--name", site] for seat, site in enumerate(["north", "south", "west"])}
+    with pytest.raises(ExceptionGroup) as caught:
+        await hosted(tmp_path, course(name), data=grams, options=names)
+    blamed = "west differs from all other sites: " if name == "glm" else "^"
+    assert caught.group_contains((ConfigError, CourseError), match=f"{blamed}column 'kg' .* the units of all sites")
+    names[0] += ["--fresh"]
+    names[2] += ["--column", "kg:=kg / 1000"]
+    assert all(host.report for host in await hosted(tmp_path, course(name), data=grams, options=names))
+
+
 async def test_a_code_becomes_missing(tmp_path):
     hosts = await hosted(tmp_path, course("glm"), data=with_fault(coded), options={2: ["--data.missing-values=-99"]})
     assert (hosts[2].setup.tables[hosts[2].seat].numbers("kg") > 0).sum() == len(table(2)["kg"]) - 20

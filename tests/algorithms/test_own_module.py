@@ -198,7 +198,7 @@ def test_the_delivered_models_are_finite_have_learnt_and_have_the_printed_metric
     common = common_module(outcome)
 
     delivered = own if common is None else [*own, common]
-    assert all(tensor.isfinite().all() for module in delivered for tensor in module.state_dict().values())
+    assert all(tensor.isfinite().all() for module in delivered for tensor in (*module.parameters(), *module.buffers()))
 
     of_own = problem.measure(own)
     assert problem.has_learnt(of_own), of_own

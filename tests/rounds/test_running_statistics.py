@@ -60,7 +60,7 @@ def run(name: str, first: int, rounds: int = ROUNDS, **settings: Any) -> Outcome
 
 
 def variances(outcome: Outcome, first: int) -> Tensor:
-    return torch.stack([outcome.module(seat).state_dict()["norm.running_var"] for seat in range(first, first + 3)])
+    return torch.stack([outcome.module(seat).norm.running_var for seat in range(first, first + 3)])
 
 
 def mixed_by(matrix: Tensor) -> Tensor:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from types import NoneType
 
@@ -18,7 +17,6 @@ from p2pfl.course.trained_models.trained_model import inputs_of, trains_in_part,
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
 from p2pfl.learn.tensor_kinds import carry_kinds
-from p2pfl.modules.internals import internal
 
 __all__ = ["ModuleMaker"]
 
@@ -50,22 +48,9 @@ class ModuleMaker:
         flat = params if seat is None else own.get(seat, params)
         for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
             attach(tensor, view.clone(memory_format=torch.contiguous_format))
-        hooks = _hooks(with_pairs_by_name(with_tokenizer_padding(module, data), self._inputs[name].ids))
-        if _hooks(module := with_scaling(module.eval(), data, self._inputs[name], scores)) > hooks:
-            module.register_state_dict_pre_hook(_warn_of_scaling)  # type: ignore[no-untyped-call]  # torch has no types
-        return module
+        module = with_pairs_by_name(with_tokenizer_padding(module, data), self._inputs[name].ids)
+        return with_scaling(module.eval(), data, self._inputs[name], scores)
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         """Become None in a pickle, so that an outcome can be stored even if the class of its model cannot."""
         return NoneType, ()
-
-
-def _hooks(module: nn.Module) -> int:
-    return len(internal(module, "_forward_pre_hooks")) + len(internal(module, "_forward_hooks"))
-
-
-def _warn_of_scaling(*_: object) -> None:
-    logging.getLogger("p2pfl.app").warning(
-        "this module scales its data by hooks, which state_dict() leaves out; keep the whole module, or scale the data "
-        "yourself and set data.standardise to false"
-    )

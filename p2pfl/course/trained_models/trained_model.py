@@ -331,7 +331,18 @@ def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs, scores:
         module.register_forward_pre_hook(partial(_scale_first, scaling))
     if (scale := inputs.kind.label_scale) is not None:
         module.register_forward_hook(partial(_scale_back, scale, scores))
+    if any(scales_of(module)):
+        module.register_state_dict_pre_hook(_refuse_bare_weights)  # type: ignore[no-untyped-call]  # torch has no types
     return _with_ids(module, inputs)
+
+
+def _refuse_bare_weights(module: nn.Module, prefix: str, keep_vars: bool) -> None:
+    """Stop `state_dict()`, whose weights would predict wrongly in a module without the hooks."""
+    require(
+        keep_vars,  # as torch's tracers ask, which record the hooks too
+        "this module scales its data by hooks, so its state_dict() would predict wrongly; save all of it with "
+        "torch.save(module, path), or scale the data yourself and set data.standardise to false",
+    )
 
 
 def _with_ids(module: nn.Module, inputs: ModelInputs) -> nn.Module:
@@ -361,6 +372,9 @@ def without_scaling(module: nn.Module) -> nn.Module:
             scales = isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back)
             if scales or isinstance(getattr(hook, "__self__", hook), TokenizerBatches | PairsByName):
                 del hooks[key]
+    guards = internal(twin, "_state_dict_pre_hooks")
+    for key in [key for key, hook in guards.items() if hook is _refuse_bare_weights]:
+        del guards[key]
     return twin.cpu()
 
 

@@ -182,12 +182,19 @@ def test_results_of_tables_show_themselves(method):
 
 
 @pytest.mark.parametrize("scale", [1, 1000])
-def test_weights_that_would_lose_their_scaling_give_a_warning(caplog, scale):
+def test_a_state_dict_predicts_as_the_module_or_is_refused(tmp_path, scale):
     x = scale * torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
     y = (x[:, 0] > 0).long()
     settings = {"data.standardise": scale > 1}
     outcome = p2pfl.simulate(
         model=nn.Linear(4, 2), data=((x[:200], y[:200]), (x[200:], y[200:])), rounds=1, settings=settings
     )
-    (bare := nn.Linear(4, 2)).load_state_dict(outcome.module().state_dict())
-    assert ("state_dict" in caplog.text) == (scale > 1) == (not torch.allclose(bare(x), outcome.module()(x)))
+    module, loaded = outcome.module(), nn.Linear(4, 2)
+    if scale == 1:
+        loaded.load_state_dict(module.state_dict())
+    else:
+        with pytest.raises(ConfigError, match=r"torch\.save\(module"):
+            module.state_dict()
+        torch.save(module, tmp_path / "model.pt")
+        loaded = torch.load(tmp_path / "model.pt", weights_only=False)  # noqa: TID251 - the test's own file
+    torch.testing.assert_close(loaded(x), module(x))

@@ -51,13 +51,14 @@ from p2pfl.sim.profiles import PROFILES
 from p2pfl.terminal.options import Hidden
 from p2pfl.text import toml_value
 from p2pfl.topology.file import dumps, load
+from p2pfl.topology.schedule import Schedule
 
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "changed_settings", "check_config", "check_end",
     "check_new_run", "config_of", "course_hash", "course_text", "default_tables", "from_mapping", "given_tables",
     "idle_notes", "included", "is_course_file", "is_course_of", "load_config", "read_config", "seat_tables",
-    "stored_course", "to_mapping", "with_declared_settings", "with_given_rates", "with_host_trains", "with_profile",
-    "with_settings", "with_settled_weights", "with_topology", "written_tables",
+    "stored_course", "to_mapping", "why_not_by_rows", "with_declared_settings", "with_given_rates", "with_host_trains",
+    "with_profile", "with_settings", "with_settled_weights", "with_topology", "written_tables",
 ]  # fmt: skip
 
 _ABOUT_SITES = frozenset({"server_trains", "fraction", "quorum", "robust"})
@@ -312,9 +313,22 @@ def with_settled_weights(config: Config[Any]) -> Config[Any]:
     by_rows = dataclasses.replace(config, course=dataclasses.replace(config.course, weights="examples"))
     with suppress(ConfigError):  # `prepare` says what is wrong with the graph
         is_allowed = algorithm.traits is not None and algorithm.traits.weighs and not _conflicts(by_rows)
-        if is_allowed and (topology.open or topology.schedule(algorithm.family).at(0).is_symmetric):
+        if is_allowed and (topology.open or not why_not_by_rows(config, topology.schedule(algorithm.family))):
             return by_rows
     return dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
+
+
+def why_not_by_rows(config: Config[Any], graphs: Schedule) -> str:
+    """The reason why gossip on these graphs cannot weigh its sites by their rows, with a cure; empty if it can."""
+    first = graphs.at(0)
+    if not first.is_symmetric:
+        return f"{graphs!r} has one-way links; take a family such as ring"
+    if not config.shape.settings.has_secure_sums:
+        return ""
+    # On any other graph, the weights would need the neighbours' rows, and would escape the check of exposure.py.
+    if graphs.period == 1 and not first.rows and all(first.degree(seat) == first.n - 1 for seat in range(first.n)):
+        return ""
+    return f"masks on {graphs!r} count all sites equally; set topology.family to 'full', or course.weights to 'equal'"
 
 
 def with_given_rates(config: Config[Any], is_given: Callable[[str, str], bool]) -> Config[Any]:

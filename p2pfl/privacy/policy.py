@@ -126,6 +126,7 @@ class Policy:
             needs_masks=bool(self.sum_rules),
             forbids_single_rows=bool(self.row_rule),
             forbids_unequal_sums=bool(self.sum_rules) and not self.unequal_sums,
+            forbids_dominance=not self.unequal_sums,
             forbids_fallback=self.requires_sums,
             needs_all_sites=self.require == "all-sites",
         )

@@ -276,7 +276,6 @@ TABLE = (
     # Gossip that weighs sites by their rows
     Requirement(_BY_ROWS, {"algorithm.weighs": SET}, "it has weights of its own"),
     Requirement(_BY_ROWS, {"course.robust": UNSET}, "a liar could claim any number of rows"),
-    Requirement(_BY_ROWS, {"course.privacy": only("plain")}, "its sums are safe only with the graph's own weights"),
     Requirement(_BY_ROWS, {"privacy.mode": only("plain")}, "the noise would not hide a site's rows", unless=_DP_SGD),
     Requirement(_BY_ROWS, {"course.lazy": only(True)}, "the nodes may diverge with these weights"),
     # Diagnostics of updates

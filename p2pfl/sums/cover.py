@@ -22,6 +22,7 @@ from p2pfl.errors import RemoteProtocolError
 
 __all__ = [
     "COUNTS_BYTES",
+    "MOST_SHARE",
     "NEARLY_ALL",
     "cover_of",
     "masked_counts",
@@ -32,6 +33,8 @@ __all__ = [
 
 NEARLY_ALL = 0.9
 """A sum does not hide a site that has this share of its weight."""
+MOST_SHARE = 0.95
+"""By default, a site stops at this share. One with twenty times the rows of three others has 87 %, and is usual."""
 # Coarser classes could not both stop nine tenths of the weight and accept sites that differ tenfold.
 _RATIO = 2**0.5
 _CLASSES = 328  # they span the weights that ranges.py can add, up to 2^100

@@ -55,6 +55,8 @@ class SiteMinimums:
     """Whether every member gets the sum, as with an elected leader. Any of them then stands for the server."""
     forbids_unequal_sums: bool = False
     """Whether the site stays out of a sum in which it would have nearly all the weight; see `admit_share`."""
+    forbids_dominance: bool = field(default=False, kw_only=True)
+    """Whether a site in the gossip of a course stops at `MOST_SHARE` of a sum's weight, as a script does."""
     check_share: Callable[[float], None] = field(default=lambda share: None)
     """The gate of a script: raises PolicyError if the least share of the weight that the site may have is too large."""
     hosts: KnownHosts | None = None

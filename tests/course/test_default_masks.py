@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 import torch
 
+import p2pfl
 from p2pfl.cli.doctor.doctor import _hashes_of
 from p2pfl.cli.hub_search import open_search
 from p2pfl.cli.main import main
 from p2pfl.course.build import prepare
 from p2pfl.course.catalogue import CATALOGUE
-from p2pfl.course.config import course_hash, from_mapping, load_config, to_mapping
+from p2pfl.course.config import changed_settings, course_hash, from_mapping, load_config, to_mapping
 from p2pfl.course.hosting.joining.resume import begin
 from p2pfl.course.hosting.options import host_command
 from p2pfl.course.hosting.stored_settings import with_stored_defaults
 from p2pfl.course.hosting.trainer_node import TrainerNode
+from p2pfl.course.run_files import store_given_settings
 from p2pfl.course.runs.run_folder import RunMark
 from p2pfl.course.simulation.notes import start_lines
 from p2pfl.errors import ConfigError, PolicyError
@@ -25,6 +28,8 @@ from p2pfl.terminal.console import Display
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 from tests.course.hosting.kit import Sites, patients, played
+from tests.course.hosting.test_own_files import hosted as run_on_hosts
+from tests.course.hosting.test_own_files import table
 
 pytestmark = pytest.mark.slow
 SENDERS = [
@@ -39,6 +44,7 @@ NEEDS = {
     "fedmd": "--data.public 0.1",
     "fedbn": "--course.private *.bias",
 }
+TORUS = "--course.name dpsgd --topology.family torus --topology.n 9"
 IN_THE_CLEAR = {Reveals.UPDATE, Reveals.OWN_MODEL, Reveals.PLAIN_SUMS}
 
 
@@ -107,6 +113,53 @@ async def test_each_algorithm_is_masked_on_hosts_or_refused_with_the_word(
     assert Reveals.MASKED_UPDATE in wiretap and wiretap & IN_THE_CLEAR == of_edges
 
 
+UNEQUAL = "--partition.scheme lognormal --data.subsample 0.3 --course.rounds 2"
+
+
+@pytest.mark.costly(but=["dpsgd"])
+@pytest.mark.parametrize("name", MASKED)
+async def test_masked_hosts_of_unequal_sizes_get_the_model_of_their_simulation(name: str, tmp_path, wiretap) -> None:
+    options = f"--course.name {name} {UNEQUAL} {NEEDS.get(name, '')}"
+    config, plain = hosted(options)[1], prepare(hosted(f"{options} --unmasked")[1])
+    sizes = [len(shard) for shard in plain.shards.values()]
+    assert max(sizes) > 2 * min(sizes)
+    sites = Agreeing(tmp_path, config, may_be_left_out=bool(config.shape.absence_cause))
+    models = await played(sites, dict.fromkeys(range(1, config.topology.n), ""))
+    assert Reveals.MASKED_UPDATE in wiretap and Reveals.ROW_COUNTS not in wiretap
+    simulated = await asyncio.to_thread(p2pfl.simulate, plain.config)
+    differences = (models[0] - simulated.params).abs()
+    # Rounding can flip a ReLU for one example, which moves the weights of that unit alone.
+    assert differences.quantile(0.9) < 1e-5 and differences.max() < 1e-2
+
+
+@pytest.mark.costly
+@pytest.mark.sockets
+async def test_a_host_stops_before_its_rows_make_a_sum_its_own_model(tmp_path: Path) -> None:
+    def rows(seat: int):
+        return {name: cells * 30 if seat == 3 else cells[:30] for name, cells in table(seat).items()}
+
+    course = {"name": "dpsgd", "rounds": 2, "privacy": "secagg-hood"}
+    tables = {"course": course, "topology": {"family": "full", "n": 4}, "train": {"steps": 1}}
+    tables |= {"data": {"source": "mine.csv", "label": "diagnosis"}}
+    words = {seat: ["--may-be-left-out", "--fresh"] for seat in range(4)}
+    with pytest.raises(ExceptionGroup) as caught:
+        await run_on_hosts(tmp_path, tables, data=rows, options=words)
+    assert caught.group_contains(PolicyError, match=r"at least 9\d % .*--unequal-sums")
+    words[3].append("--unequal-sums")
+    assert all(host.report for host in await run_on_hosts(tmp_path, tables, data=rows, options=words))
+
+
+@pytest.mark.costly
+def test_an_unfinished_run_of_masked_gossip_keeps_its_equal_weights() -> None:
+    masked = "--course.name dpsgd --topology.family full --course.privacy secagg-hood"
+    options, begun, _ = hosted(f"{masked} --course.weights equal")
+    with begin(options, RunMark("run", course_hash(begun), "me", 0), to_mapping(begun)).folder as folder:
+        store_given_settings(folder.path, changed_settings(begun))
+    _, config, data = hosted(masked)
+    resumed = with_stored_defaults(options, "me", config, Display(as_json=False, total=0), (), data)
+    assert course_hash(config) != course_hash(begun) == course_hash(resumed)
+
+
 async def test_three_hosts_of_init_send_no_update_and_get_the_plain_model(tmp_path: Path, wiretap, capsys) -> None:
     files = [patients(tmp_path / f"{seat}.csv", 200) for seat in range(3)]
     assert "mask" in initialised("--data", files[0], "--label", "diagnosis", "--course.rounds", "2")
@@ -130,6 +183,8 @@ async def test_three_hosts_of_init_send_no_update_and_get_the_plain_model(tmp_pa
         ("--course.name hierarchical --topology.n 7", "can finish with 2 clients"),
         ("--topology.open", "topology.least"),
         ("--course.name dpsgd", "has 2 neighbours"),
+        (TORUS, "course.weights to 'equal'"),
+        (f"{TORUS} --course.weights equal", ""),
         ("--course.robust.rule median", "course.robust"),
         ("--compress.up.select top-k", "compress.up"),
     ],

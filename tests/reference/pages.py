@@ -212,7 +212,7 @@ def _special_courses() -> dict[str, Terms]:
         "`hierarchical` with secure aggregation": {"name": "hierarchical", "privacy": "secagg"},
         "`course.hosts_may_set`": {"name": "fedavg", "hosts_may_set": ["lr"]},
         '`course.ask = ["examples", "speed"]`': {"name": "fedavg", "ask": ["examples", "speed"]},
-        'gossip with `course.weights = "examples"`': {"name": "dpsgd", "weights": "examples"},
+        'gossip without masks, with `course.weights = "examples"`': {"name": "dpsgd", "weights": "examples"},
         "`fedgc`, with the default of `course.projections`": {"name": "fedgc"},
         "`atc` with `course.contrast`": {"name": "atc", "contrast": 1.0},
         "`fedsage`": {"name": "fedsage"},

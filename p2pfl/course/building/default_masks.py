@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pfl.course.building.seats import build_topology
 from p2pfl.course.catalogue import ALGORITHMS
-from p2pfl.course.config import Config, check_config
+from p2pfl.course.config import Config, check_config, why_not_by_rows, with_settled_weights
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.privacy_names import CONSISTENT, HOOD
 
@@ -38,6 +38,10 @@ def with_masks(config: Config[Any]) -> tuple[Config[Any], str]:
         check_config(masked)
         if shape.flow == "peers":
             check_sums(masked.course, topology)
+            # Masks that the user has not asked for must not change the model.
+            if with_settled_weights(config).shape.settings.gossips_by_rows:
+                problem = why_not_by_rows(masked, topology)
+                require(not problem, problem)
             return masked, ""
         graph = topology.union
         clients = ALGORITHMS[shape.algorithm].learners(graph)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.course.catalogue import ALGORITHMS
-from p2pfl.course.config import Config, TopologySpec, seat_tables
+from p2pfl.course.config import Config, TopologySpec, seat_tables, why_not_by_rows
 from p2pfl.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.rating_ids import awaits_items, with_items
@@ -45,9 +45,8 @@ def build_topology(config: Config[Any]) -> Schedule:
         require(spec.n in (TopologySpec().n, topology.n), sentence)
     if problem := course.needs(topology.union):
         raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
-    if config.shape.settings.gossips_by_rows:
-        sentence = f"course.weights is 'examples', but {topology!r} has one-way links; take a family such as ring"
-        require(topology.at(0).is_symmetric, sentence)
+    if config.shape.settings.gossips_by_rows and (problem := why_not_by_rows(config, topology)):
+        raise ConfigError(f"course.weights is 'examples', but {problem}")
     sentence = f"topology.n is {topology.n}, which leaves {course.name} without a node that has examples; raise it"
     require(len(course.learners(topology.union)) > 0, sentence)
     return topology

@@ -414,7 +414,7 @@ def roles_of(algorithm: Algorithm, context: SeatContext) -> tuple[object, ...]:
         from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
 
         roles = with_overlay(roles, context)
-    if CommonSettings(context.settings).gossips_by_rows:
+    if CommonSettings(context.settings).tells_rows:
         from p2pfl.rounds.gossip.assemble import weighing  # noqa: PLC0415 - loads the engines of gossip
 
         roles = weighing(roles, context)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -59,12 +60,19 @@ def with_stored_defaults(
         given = data.as_in_run(config, stored)
         if data.lacks_privacy and stored.shape.settings.names_privacy:  # a run never gains or loses its masks
             given = with_privacy(given, stored.shape.settings.privacy)
-        begun = _with_defaults_of(given, stored, given_settings(path))
+        begun = _with_defaults_of(_with_weights_of(given, stored), stored, given_settings(path))
         if course_hash(begun) == course_hash(stored):
             if changed := differences(to_mapping(begun), to_mapping(given)):
                 display.line(f"{path} keeps the defaults with which it began: {changed}")
             return begun
     return config
+
+
+def _with_weights_of(config: Config[Any], stored: Config[Any]) -> Config[Any]:
+    """The course with the weights that `auto` has meant in a run of masked gossip, which records them as given."""
+    if config.shape.settings.weights != "auto" or not stored.shape.masks_updates:
+        return config
+    return replace(config, course=replace(config.course, weights=stored.course.weights))
 
 
 def _with_defaults_of(config: Config[Any], stored: Config[Any], given: Collection[str] | None) -> Config[Any]:

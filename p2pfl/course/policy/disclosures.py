@@ -115,7 +115,7 @@ def _profile(terms: Terms) -> str:
 
 
 def _row_counts(terms: Terms) -> str:
-    return "yes" if terms.settings.gossips_by_rows else ""
+    return "yes" if terms.settings.tells_rows else ""
 
 
 def _digests(terms: Terms) -> str:

@@ -17,11 +17,10 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import read_policy
+from p2pfl.sums.cover import MOST_SHARE
 from p2pfl.sums.minimums import SiteMinimums
 
 __all__ = ["RowRule", "check_share", "checked_policy", "gated", "given_policy"]
-
-_MOST_SHARE = 0.95  # One site with twenty times the rows of three others has 87 %, and is usual.
 
 
 def gated(minimums: SiteMinimums, gate: Gate) -> SiteMinimums:
@@ -31,7 +30,7 @@ def gated(minimums: SiteMinimums, gate: Gate) -> SiteMinimums:
 
 def check_share(gate: Gate, share: float) -> None:
     """Stop a site that a masked mean would not hide. `share`: the least part of the weight that it may have."""
-    if share >= _MOST_SHARE:
+    if share >= MOST_SHARE:
         cause = f"this site has at least {int(100 * share)} % of the weight, so the masked mean nearly shows its value"
         gate.stop("unequal_sums", cause, "pass a weight nearer to those of the other sites")
 

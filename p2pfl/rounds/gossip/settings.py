@@ -69,7 +69,8 @@ class GossipSettings:
     """The learning rate of this training; 0: train.lr."""
     weights: Literal["auto", "equal", "examples"] = field(default="auto", kw_only=True)
     """`equal`: each site's model counts the same. `examples`: it counts by the site's rows, as with a server, and
-    neighbours learn these numbers. `auto`: `examples`, unless the algorithm, graph or protection rules that out.
+    neighbours learn these numbers, or under masks their total. `auto`: `examples`, unless the algorithm, graph or
+    protection rules that out.
     """
     hosts_may_set: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     """The settings of [train] that a joining host may choose for itself, as with `--train.batch-size`: any of

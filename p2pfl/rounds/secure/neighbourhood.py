@@ -8,6 +8,9 @@ round; nobody else is affected.
 
 If sums are combined, over rounds or by colluders, a missing neighbour could be solved for. Where all are neighbours,
 the others go on without it after a pause; see `LeftOutSeats`. On other graphs they get no sum, and stop if that lasts.
+
+Where all are neighbours, a course can weigh its sites by their rows. These are then the weights in each sum,
+so the receiver learns only their total, and gets the mean that a server would take.
 """
 
 from __future__ import annotations
@@ -25,7 +28,15 @@ import torch
 from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
-from p2pfl.errors import AggregationAborted, ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
+from p2pfl.errors import (
+    AggregationAborted,
+    ConfigError,
+    CourseError,
+    JournalError,
+    LinkError,
+    PolicyError,
+    RemoteProtocolError,
+)
 from p2pfl.formats.rounds import left_out_record
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.learn.params import is_finite
@@ -35,13 +46,14 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, unpack
 from p2pfl.privacy.recorded_sums import label_of
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.partial import PartialSharing
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.messages import Keys
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
-from p2pfl.sums.cover import split_off_cover
+from p2pfl.sums.cover import MOST_SHARE, split_off_cover
 from p2pfl.sums.encoding import Mean, Words
 from p2pfl.sums.masked.member import AggregationLeft, signer_of
 from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
@@ -98,11 +110,13 @@ class HoodSum:
     """The sum of a node's neighbours in a round."""
 
     mean: Tensor
-    """The mean of the models x_j of `seats`, weighted by w_ij."""
+    """The mean of the models x_j of `seats`, weighted by w_ij, or by their rows."""
     seats: frozenset[int]
     """The neighbours whose models are in the sum."""
     clipped: float
     """The share of their entries that were clipped."""
+    weight: float = 0.0
+    """The total of their weights in the sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +162,10 @@ class SummingMixer(Stepping):
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
         self._scales: dict[int, float] = {}  # by round: the `_scale` of the training in that model
+        self._by_rows = CommonSettings(settings).gossips_by_rows
+        known = 0 if context.learner.is_script else len(context.learner.shard or ())
+        self._rows = float(max(1, known))  # as the last training has counted them
+        self._refusal: PolicyError | None = None  # found in a neighbour's session; ends this node's round
         self._idle_seats: set[int] = set()  # the neighbours without a training in our latest session
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
         kept = None if context.journal is None else context.journal.intact(JournalEntry.SUMS)
@@ -193,10 +211,22 @@ class SummingMixer(Stepping):
     async def _mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         found = await self._gather(node, round, shared)
         self._round = round + 1
-        own, _ = self._shares(round, found.seats)
+        if self._refusal is not None:
+            raise self._refusal
+        own, row = self._shares(round, found.seats)
+        if self._by_rows and found.seats:
+            own = self._own_share_by_rows(row, found.weight)
         mixed = torch.lerp(found.mean, shared, own)  # equal entries keep their bits
         metrics = {"clipped": found.clipped} if found.seats else {}
         return MixedModel(mixed, {}, len(found.seats) + 1, metrics, found.seats - self._idle_seats)
+
+    def _own_share_by_rows(self, row: Mapping[int, float], their_rows: float) -> float:
+        """The weight of our model beside a sum of so many rows. `row`: the graph's weights of those in the sum.
+
+        We keep the weights of missing neighbours, whose rows are unknown. So the mean of the others by rows stays.
+        """
+        mean_rows = (self._rows + their_rows) / (len(row) + 1)
+        return 1 - max(row.values()) * their_rows / mean_rows  # all weights of a full graph are equal
 
     # -- our own sum -----------------------------------------------------------------------------------------------
 
@@ -205,6 +235,7 @@ class SummingMixer(Stepping):
 
         The result is empty if the session fails.
         """
+        self._rows = self._training.weight or self._rows
         self._shown[round] = shared
         self._shown.pop(round - _ROUNDS_KEPT, None)
         self._scales[round] = self._scale
@@ -335,7 +366,7 @@ class SummingMixer(Stepping):
         seats = frozenset(require_seat(peer, *self._neighbors) for peer in peers)
         idle = (peer for peer in peers if collector.roster[peer.id].is_idle)
         self._idle_seats = {require_seat(peer, *self._neighbors) for peer in idle}
-        return HoodSum(await offload(len(own), _settled, mean, encoding, ranges, own), seats, mean.clipped)
+        return HoodSum(await offload(len(own), _settled, mean, encoding, ranges, own), seats, mean.clipped, mean.weight)
 
     def _words(self, tensors: Tensors, collector: Collector, bits: int) -> Words:
         """Read a neighbour's masked integers. Raises RemoteProtocolError for an unexpected shape."""
@@ -396,6 +427,7 @@ class SummingMixer(Stepping):
             party = pledge.party
             admit_update(peer.node, self._floors, pledge.weight, request.cover)
             party.fix_ranges(request.ranges)
+            self._check_share(pledge, request.ranges)
             masks, binding = party.masks()
             words = await self._encoded(peer.node, pledge, request.ranges)
             await unhurried(masking(words, masks, binding))
@@ -425,10 +457,26 @@ class SummingMixer(Stepping):
                 peer.node.emit(AggregationLeft.because(pledge.round + 1, error))
             raise
 
+    def _check_share(self, pledge: _Pledge, ranges: bytes) -> None:
+        """Raise AggregationAborted, and stop this node, if its rows would make a sum nearly its own model."""
+        if not (self._by_rows and self._floors.forbids_dominance and pledge.weight):
+            return
+        # The total is blurred upwards. Without our own blurred part, it is the most that the others can have.
+        blurred = float((pledge.measured.extents * pledge.measured.factors)[0])
+        others = max(0.0, pledge.encoding.total_weight(ranges) - blurred)
+        share = pledge.weight / (pledge.weight + others)
+        if share >= MOST_SHARE:
+            self._refusal = PolicyError(
+                f"this site has at least {int(100 * share)} % of the rows in a neighbour's masked sum, which would "
+                "nearly show its model; set course.weights to 'equal', or allow it with --unequal-sums",
+                ("unequal_sums",),
+            )
+            raise AggregationAborted("this site has withdrawn its model")  # the neighbour is not told why
+
     def _addend(self, shared: Tensor, weights: Mapping[int, float]) -> WeightedVector:
         """Our model in a sum with these weights. Only unequal ones can tell its addends apart."""
-        addend = WeightedVector(shared.numpy(), weights[self._seat])
-        if len(set(weights.values())) == 1:
+        addend = WeightedVector(shared.numpy(), self._rows if self._by_rows else weights[self._seat])
+        if not self._by_rows and len(set(weights.values())) == 1:
             return addend
         origin = self._learner.model.initial
         if isinstance(self._steps, PartialSharing):
@@ -492,7 +540,8 @@ class SummingMixer(Stepping):
     def _encoding(self, round: int, seat: int) -> UpdateEncoding:
         """The encoding of the sum that the node in this seat receives."""
         members = len(self._schedule.at(round).senders(seat))
-        return UpdateEncoding(self._spans, members, self._bits, self._spec.clip, clip_weight=1.0, may_be_packed=True)
+        whole = 0.0 if self._by_rows else 1.0  # the graph's weights add up to one, and rows to the sum's own total
+        return UpdateEncoding(self._spans, members, self._bits, self._spec.clip, clip_weight=whole, may_be_packed=True)
 
     def _label(self, encoding: UpdateEncoding, ranges: bytes) -> Words:
         """The words before those of a model. Packed words have no room for a label."""

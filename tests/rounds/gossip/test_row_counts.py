@@ -69,12 +69,14 @@ def test_on_a_full_graph_every_node_has_the_model_of_a_server():
     assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)
 
 
-def test_by_default_a_full_graph_takes_the_mean_of_the_sites_by_their_rows():
+@pytest.mark.parametrize("privacy", ["plain", pytest.param("secagg-hood", marks=pytest.mark.costly)])
+def test_by_default_a_full_graph_takes_the_mean_of_the_sites_by_their_rows(privacy):
     expected = 0.0
     for _ in range(3):
         stepped = [expected - 0.1 * 2 * (expected - slope) for slope in SLOPES]
         expected = sum(size * each for size, each in zip(SIZES, stepped, strict=True)) / sum(SIZES)
-    assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([expected] * 6, abs=1e-6)
+    outcome = trained("dpsgd", {"topology.family": "full", "course.privacy": privacy}, rounds=3)
+    assert slopes(outcome) == pytest.approx([expected] * 6, abs=1e-6)
 
 
 @pytest.mark.costly
@@ -159,7 +161,7 @@ async def test_the_hashes_of_a_small_table_are_not_taken_for_a_count(tmp_path):
     ("name", "settings"),
     [
         ("dpsgd", {"course.robust.rule": "median", "topology.family": "full"}),
-        ("dpsgd", {"course.privacy": "secagg-hood", "topology.family": "full"}),
+        ("dpsgd", {"course.privacy": "secagg-hood", "topology.family": "bipartite"}),
         ("dpsgd", {"privacy.mode": "ldp", "privacy.noise_multiplier": 1.0, "privacy.unit": "node"}),
         ("dpsgd", {"topology.family": "exponential"}),
         ("d2", {"course.lazy": False, "topology.family": "full"}),

@@ -55,7 +55,6 @@ def fine_tuned(tables=None, **course):
     }
     if course.get("name") == "dpsgd":
         del given["course"]["server_trains"]
-        given["course"]["weights"] = "equal"  # as under masks
         given["topology"]["family"] = "full"
     data = {seat: (x, (x[:, 0] > 0).long(), x, (x[:, 0] > 0).long()) for seat, x in enumerate(inputs)}
     return p2pfl.simulate(given | (tables or {}), model=network(), data=data).module().state_dict()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import orjson
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.course.building.default_masks import with_privacy
 from p2pfl.course.config import (
     Config,
@@ -25,13 +27,16 @@ from p2pfl.course.hosting.options import LocalData
 from p2pfl.course.identity import differences, flat_settings
 from p2pfl.course.references import NeedsPermission
 from p2pfl.course.run_files import given_settings, stored_tables
-from p2pfl.course.runs.run_folder import all_unfinished
+from p2pfl.course.runs.run_folder import all_unfinished, read_mark
 from p2pfl.course.runs.script_folders import is_course_run
+from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.entries import JournalEntry
+from p2pfl.journal.journal import Journal
 from p2pfl.terminal.console import Display
 
-__all__ = ["hash_in_run", "with_stored_defaults"]
+__all__ = ["hash_in_run", "store_as_endless", "with_stored_defaults"]
 
 log = logging.getLogger("p2pfl.app")
 
@@ -91,6 +96,18 @@ def _with_defaults_of(config: Config[Any], stored: Config[Any], given: Collectio
         return from_mapping(with_settings(to_mapping(config), kept), check=False, is_agreed=True)
     except ConfigError:  # the run's defaults do not suit the other settings, so it has another course
         return config
+
+
+async def store_as_endless(path: Path) -> None:
+    """Let the endless course resume a run that has begun with a number of rounds. The run keeps its hash."""
+    tables = stored_tables(path)
+    mark = read_mark(path)
+    if mark is None or not tables or CourseShape(tables).is_endless:
+        return
+    # The stored offer would replace the hub's new one. It goes first, since only course.json shows what is left to do.
+    await Journal(Folder(path), mark.run).drop(JournalEntry.JOINED)
+    tables["course"] |= {"rounds": ENDLESS, "endless": True}
+    Folder(path).store("course.json", orjson.dumps(tables, option=orjson.OPT_INDENT_2))
 
 
 def hash_in_run(options: ProcessOptions, peer: str, config: Config[Any]) -> str:

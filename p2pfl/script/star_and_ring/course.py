@@ -219,6 +219,10 @@ class ScriptCourse:
         return course.client_rounds(build_topology(self._config).union, self.sites[0]) // course.rounds
 
     @property
+    def is_star(self) -> bool:
+        return self.has_server and self.shape.entry.receivers != "edge"
+
+    @property
     def own_kinds(self) -> frozenset[Reveals]:
         """The kinds of messages that the node of a script sends beside those of its course."""
         kinds = {Reveals.CALL, Reveals.RANGES}

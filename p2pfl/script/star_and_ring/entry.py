@@ -136,8 +136,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     def check_endless(self) -> None:
         super().check_endless()
         course = self._course
-        is_star = course.has_server and course.shape.entry.receivers != "edge"
-        require(is_star, "a loop without a count runs only among peers and on a star; pass group.rounds a count")
+        require(course.is_star, "a loop without a count runs only among peers and on a star; pass group.rounds a count")
         require(course.shape.noise.plain, "each round spends the budget of [privacy], so pass group.rounds a count")
 
     async def _new_backend(self, settings: LoopSettings) -> CourseLoop:

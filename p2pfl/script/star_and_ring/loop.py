@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from p2pfl.bounds import ENDLESS
 from p2pfl.course.hosting.joining.driver import OwnCode
 from p2pfl.course.own_code import refuse_own_code
-from p2pfl.errors import TooFewMembers, require
+from p2pfl.errors import ConfigError, TooFewMembers, require
 from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned, abandoned_as_quiet
 from p2pfl.group.calls.identity import CallId, Position
@@ -31,6 +31,7 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import MeanLost
 from p2pfl.group.status.run_notes import finished_note
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.steering import MadeMean
 from p2pfl.script.backend.empty_result import LastResult
@@ -66,6 +67,19 @@ from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["CourseLoop"]
+
+_NEW_RUN = (
+    "give all nodes another name in run=, and load this run's model with p2pfl.load_run before the script opens its "
+    "Group"
+)
+
+
+def _require_same_rounds(own: int, planned: int | None) -> None:
+    has, had = ("no count" if each == ENDLESS else f"{each} rounds" for each in (own, planned))
+    require(
+        own == planned,
+        f"this script's loop has {has}, but its run has {had}, and cannot change that; keep it, or {_NEW_RUN}",
+    )
 
 
 class _RoundOutcome(NamedTuple):
@@ -217,16 +231,43 @@ class CourseLoop:
 
     async def _agree_on_rounds(self, own: int) -> None:
         """The course needs its number of rounds, which the hub takes from the scripts' reports. Raises ConfigError."""
+        facts = self._home.facts
+        if facts.rounds and not facts.has_open_count:  # A site that knows of an end must not help to drop the count.
+            _require_same_rounds(own, facts.rounds)
         self._report.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
         # `OwnReport._take` ends this wait too, with a verdict of `LoopReferee._end_hopeless_loops`.
         rounds = await self._seat.result_of(self._seat.planned(), unless=self._raise_if_abandoned)
-        has, had = ("no count" if each == ENDLESS else f"{each} rounds" for each in (own, rounds))
+        if own == ENDLESS != rounds:
+            await self._drop_count()
+            return
+        _require_same_rounds(own, rounds)
+        if own != ENDLESS and self._course.is_star and not self._seat.is_server:
+            self._seat.start(partial(self._refuse_once_endless, own))
+
+    async def _refuse_once_endless(self, own: int) -> None:
+        """Stop a script that still has its count, if the others have dropped theirs while its site was away."""
+        await wait_while(self.node, lambda: not self._seat.meeting.has_no_count_at_hub, None)  # The hub's news ends it.
+        raise ConfigError(f"this script's loop has {own} rounds, but its run has become endless; take the count out")
+
+    async def _drop_count(self) -> None:
+        """Wait until the server has made a run with a count endless. Raises ConfigError if it keeps the count."""
+        seat = self._seat
+        meeting = seat.meeting
+
+        def is_decided() -> bool:
+            self._raise_if_abandoned()
+            return meeting.has_no_count_at_hub or self._report.verdict == "keep count" or seat.missed.is_over
+
+        with self.node.waiting("all sites to reach group.rounds without a count"):
+            # `LoopReferee._judge_count` decides, and `ScriptMeeting.news` or `OwnReport._take` ends this wait.
+            await seat.until(is_decided)
         require(
-            rounds == own,
-            f"this script's loop has {has}, but its run has begun with {had}, and only a run among peers can change "
-            "that; keep it, or give all nodes another name in run=, and load this run's model with p2pfl.load_run "
-            "before the script opens its Group",
+            meeting.has_no_count_at_hub,
+            f"this script's loop has no count, but its run has begun with {self._home.facts.rounds} rounds; if rounds "
+            "remain, stop all nodes, also the server, take the count out at every site, and start them again; or else "
+            f"{_NEW_RUN}",
         )
+        meeting.drop_count()
 
     def _start_course(self, frozen: FrozenHashes) -> None:
         # The node accepts a large message only if it knows the shape of its tensors.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
 from p2pfl.course.hosting.joining.listed_seats import users_host_list
@@ -413,6 +414,16 @@ class ScriptMeeting:
         """Store the number of the course's rounds, which ends the wait in `ScriptSeat.planned`. The first one stays."""
         self.home.update(rounds=self.home.facts.rounds or rounds)
         self.node.notify_change()
+
+    def drop_count(self) -> None:
+        """Make the run endless. No news does that at a site, since its own script must want it too."""
+        self.home.update(rounds=ENDLESS)
+        self.node.notify_change()
+
+    @property
+    def has_no_count_at_hub(self) -> bool:
+        news = self._latest.get(self.hub)
+        return news is not None and news.run == self.home.facts.run and news.rounds == ENDLESS
 
     def end_after(self, rounds: int) -> None:
         """Let the loop end for all. The earliest end counts, so nodes agree in whatever order the news arrives."""

@@ -77,6 +77,11 @@ class ScriptFacts:
         return self.has_no_count and self.end is None
 
     @property
+    def has_open_count(self) -> bool:
+        """Whether the loop has a count, and this node knows of no end."""
+        return self.rounds not in (None, ENDLESS) and self.end is None and not self.has_left
+
+    @property
     def is_done(self) -> bool:
         """Whether a server has no reason to start again."""
         return self.has_left and not self.owed

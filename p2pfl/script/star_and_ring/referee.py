@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.group.calls.departures import GRACE_SECONDS, Grace
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.waits.deadlines import change_by, wait_while
@@ -40,6 +41,10 @@ class LoopReferee:
         """Takes the verdicts for this node's own script."""
         self.advice: Callable[[], str] = str
         """Ends the sentence of a wait; see `ScriptSeat.advice`."""
+        facts = meeting.home.facts
+        has_rounds_left = facts.has_open_count and means.rounds < (facts.rounds or 0)
+        self.may_drop_count = has_rounds_left and facts.seat == 0 and meeting.course.is_star
+        """Whether this restarted server has yet to learn if the scripts still have their count. Its course waits."""
         self._meeting = meeting
         self._places = places
         self._means = means
@@ -53,6 +58,7 @@ class LoopReferee:
     def decide(self) -> None:
         """Give the verdicts that are due. Call it after each `Whereabouts.look`."""
         self._begin_if_ready()
+        self._judge_count()
         for seat, heard in self._places.present.items():
             if heard.told.joins and self._is_round_over(heard.told.place):
                 self._tell(seat, "go on")
@@ -77,6 +83,26 @@ class LoopReferee:
         if may_begin:
             [(usual, _)] = Counter(ready.values()).most_common(1)
             self._meeting.begin(usual)
+
+    def _judge_count(self) -> None:
+        """Make a run endless if all scripts have returned without their count, and otherwise refuse those that have."""
+        meeting = self._meeting
+        facts = meeting.home.facts
+        if facts.rounds in (None, ENDLESS) or not self._course.is_star:
+            return
+        present = self._places.present
+        endless = {seat for seat, each in present.items() if each.told.rounds == ENDLESS}
+        if self.may_drop_count:
+            has_count = any(each.told.rounds not in (None, ENDLESS) for each in present.values())
+            if facts.has_open_count and not has_count:
+                if endless and endless >= set(meeting.roll.expected) - self._places.dismissed():
+                    meeting.drop_count()
+                    self.may_drop_count = False
+                return
+            self.may_drop_count = False
+            self._node.notify_change()  # This ends the wait in `ScriptSeat.planned`.
+        for seat in endless:
+            self._tell(seat, "keep count")
 
     def _tell(self, seat: int, verdict: Verdict) -> None:
         """Send one verdict for each report. A site reports again over each new link, which makes up for a lost one."""

@@ -26,6 +26,7 @@ from p2pfl.course.hosting.node_process.process import NodeProcess
 from p2pfl.course.hosting.options import LocalData, NodeOptions
 from p2pfl.course.hosting.running import print_saved_report
 from p2pfl.course.hosting.site_data import terms_of
+from p2pfl.course.hosting.stored_settings import store_as_endless
 from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.course.own_code import why_not_script
 from p2pfl.course.policy.rules import SiteFacts, consents
@@ -440,7 +441,7 @@ class ScriptSeat:
         """Wait until enough scripts have reached their loops. Returns the number of the course's rounds."""
         with self.node.waiting(self.referee.awaited_for_loop, kind=self.attendance.wait_kind):
             # `ScriptMeeting.begin` stores it: at the hub for `LoopReferee.decide`, and elsewhere for the hub's news.
-            await self.until(lambda: self.home.facts.rounds)
+            await self.until(lambda: self.home.facts.rounds and not self.referee.may_drop_count)
         assert self.home.facts.rounds is not None, "see above"
         return self.home.facts.rounds
 
@@ -450,6 +451,8 @@ class ScriptSeat:
         `code` and `layout`: the training and the model of this seat's script, if it has one.
         """
         config = self.course.config(await self.planned())
+        if self.home.facts.has_no_count:
+            await store_as_endless(self.home.path / COURSE_RUN)
         options = self._course_options()
         self.policy.options = options
         self._own_records.close()  # The course records what is sent in its own folder.

@@ -1,6 +1,7 @@
 """A loop without a count on a star."""
 
 import asyncio
+import shutil
 from collections import Counter
 
 import numpy as np
@@ -16,6 +17,7 @@ from tests.script.star_and_ring.users_nodes import OnUsersNodes, host_index, new
 pytestmark = pytest.mark.slow
 STAR = OnUsersNodes("star")
 ROUNDS = 3
+LAST = 5
 
 
 class Service:
@@ -96,6 +98,88 @@ def test_a_run_with_a_count_says_how_to_go_on_without_one(tmp_path):
     counted.run(tmp_path)
     with pytest.raises(ConfigError, match=r"has no count.*load_run"):
         Service().run(tmp_path)
+
+
+class Descent(Service):
+    """Each site steps towards a target of its own, with a momentum that stays at the site. All stop at `stop`."""
+
+    def __init__(self, counts, stop):
+        super().__init__()
+        self.counts = counts
+        self.stop = stop
+
+    async def site(self):
+        numbers = []
+        momentum = np.zeros(2, np.float32)
+        async with new_group() as group:
+            rounds = group.rounds(np.zeros(2, np.float32), self.counts[group.index], local=[{"momentum": momentum}])
+            async for round in rounds:
+                if round.number == self.stop:
+                    await asyncio.sleep(10)  # so that all sites have got here
+                    raise Interrupted(numbers)
+                numbers.append(round.number)
+                descend(round.state, momentum, group.index)
+                await round.average(weight=group.index + 1)
+                if round.number == LAST:
+                    await group.finish()
+        return numbers, rounds.state
+
+
+class Interrupted(Exception):
+    pass
+
+
+def descend(weights, momentum, index):
+    momentum[:] = 0.5 * momentum + weights - [index, 1 - index]
+    weights -= 0.1 * momentum
+
+
+def fedavg(rounds):
+    model = np.zeros(2)
+    momenta = np.zeros((3, 2))
+    for _ in range(rounds):
+        trained = np.tile(model, (3, 1))
+        for index in range(3):
+            descend(trained[index], momenta[index], index)
+        model = np.average(trained, axis=0, weights=[1, 2, 3])
+    return model
+
+
+@pytest.mark.costly
+def test_an_unfinished_run_goes_on_without_its_count(tmp_path):
+    for count, stop in ((3, 2), (None, 4)):  # The second start passes the count, and the third resumes an endless run.
+        with pytest.raises(Interrupted) as stopped:
+            Descent([count] * 3, stop).run(tmp_path)
+        assert stopped.value.args == ([stop - 2, stop - 1],)
+    for numbers, model in Descent([None] * 3, None).run(tmp_path):
+        assert numbers == [4, LAST]
+        assert np.allclose(model, fedavg(LAST + 1), atol=1e-5)
+
+
+@pytest.mark.costly
+def test_a_run_keeps_its_count_unless_all_sites_drop_it(tmp_path):
+    with pytest.raises(Interrupted):
+        Descent([3] * 3, 2).run(tmp_path)
+    with pytest.raises(ConfigError, match=r"has no count.*at every site"):
+        Descent([None, None, 3], None).run(tmp_path)
+    for _, model in Descent([3] * 3, None).run(tmp_path):
+        assert np.allclose(model, fedavg(3), atol=1e-5)
+
+
+@pytest.mark.costly
+def test_a_site_that_has_missed_the_change_must_drop_its_count_too(tmp_path):
+    folder, earlier = tmp_path / "site-2", tmp_path / "earlier"
+    with pytest.raises(Interrupted):
+        Descent([3] * 3, 2).run(tmp_path)
+    shutil.copytree(folder, earlier)
+    with pytest.raises(Interrupted):
+        Descent([None] * 3, 2).run(tmp_path)
+    shutil.rmtree(folder)
+    earlier.rename(folder)
+    with pytest.raises(ConfigError, match=r"has 3 rounds.*take the count out"):
+        Descent([None, None, 3], None).run(tmp_path)
+    for _, model in Descent([None] * 3, None).run(tmp_path):
+        assert np.allclose(model, fedavg(LAST + 1), atol=1e-5)
 
 
 def test_a_course_that_needs_an_end_refuses_it():

@@ -50,7 +50,8 @@ def with_stored_defaults(
     `code`: the names given with --code; `data`: see `LocalData.as_in_run`.
     """
     for path, mark in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
-        if is_course_run(path) and not stored_tables(path) and mark.course == course_hash(config):
+        is_same = mark.course == course_hash(config) or config.shape.is_endless  # See `store_as_endless`.
+        if is_course_run(path) and not stored_tables(path) and is_same:
             log.warning("%s is missing or damaged, so it is written again", path / "course.json")
             Folder(path).store("course.json", orjson.dumps(to_mapping(config), option=orjson.OPT_INDENT_2))
         try:
@@ -102,12 +103,13 @@ async def store_as_endless(path: Path) -> None:
     """Let the endless course resume a run that has begun with a number of rounds. The run keeps its hash."""
     tables = stored_tables(path)
     mark = read_mark(path)
-    if mark is None or not tables or CourseShape(tables).is_endless:
+    if mark is None or CourseShape(tables).is_endless:
         return
     # The stored offer would replace the hub's new one. It goes first, since only course.json shows what is left to do.
     await Journal(Folder(path), mark.run).drop(JournalEntry.JOINED)
-    tables["course"] |= {"rounds": ENDLESS, "endless": True}
-    Folder(path).store("course.json", orjson.dumps(tables, option=orjson.OPT_INDENT_2))
+    if tables:  # `with_stored_defaults` replaces a damaged file.
+        tables["course"] |= {"rounds": ENDLESS, "endless": True}
+        Folder(path).store("course.json", orjson.dumps(tables, option=orjson.OPT_INDENT_2))
 
 
 def hash_in_run(options: ProcessOptions, peer: str, config: Config[Any]) -> str:

@@ -151,6 +151,8 @@ def test_an_unfinished_run_goes_on_without_its_count(tmp_path):
         with pytest.raises(Interrupted) as stopped:
             Descent([count] * 3, stop).run(tmp_path)
         assert stopped.value.args == ([stop - 2, stop - 1],)
+    [course] = tmp_path.glob("server/**/course.json")
+    course.write_text("{")  # It is written again, although the run has the hash of the course with the count.
     for numbers, model in Descent([None] * 3, None).run(tmp_path):
         assert numbers == [4, LAST]
         assert np.allclose(model, fedavg(LAST + 1), atol=1e-5)

@@ -136,7 +136,7 @@ def test_the_status_claims_no_sum_of_units_for_persons() -> None:
     account = Account(PrivacyLedger("data"), PLAN, "persons", person="patient")
 
     def detail() -> str:
-        facts: Any = SimpleNamespace(account=account, view="own", rounds=5)
+        facts: Any = SimpleNamespace(voided_by="", account=account, view="own", rounds=5)
         return budget_answer(facts, budget_status(account, 1, 5)).detail
 
     assert "each person" in detail()

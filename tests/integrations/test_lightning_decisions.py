@@ -18,7 +18,7 @@ from tests.integrations.deciding import Script, Start, fedavg
 from tests.integrations.deciding_lightning import QUIET, Level, loaders
 from tests.integrations.test_rounds import ScriptedGroup, alone
 
-pytestmark = [*test_callbacks.pytestmark, pytest.mark.filterwarnings("ignore:Checkpoint directory")]
+pytestmark = [pytest.mark.slow, *test_callbacks.pytestmark, pytest.mark.filterwarnings("ignore:Checkpoint directory")]
 
 LEVELS, LOSSES = fedavg(Script())
 

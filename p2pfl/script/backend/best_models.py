@@ -1,8 +1,9 @@
 """Gives all nodes of a run the model that the sites have chosen with `round.keep`.
 
 A script keeps a round only if it beats all before it, so the latest kept round is the best. Two nodes that compare
-their rounds therefore agree on the later one, and the node that is behind gets its model. A server never takes a model
-from a site, which could then replace the run's result; it uses its own copy of that round.
+their rounds therefore agree on the later one, and the node that is behind gets its model. A server uses its own copy of
+that round, since a single site could otherwise replace the run's result. Only if it has lost that, as by a backup, does
+it fetch the model that most sites have named.
 
 A site that has come late or has restarted may not know the best score, and so may keep a worse round. It asks the
 others first, and gives way if one of them has passed that round over. loop/best_round.py has the script's side.
@@ -23,12 +24,23 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path, store_best_model
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.vectors import Vector, vector_hash
+from p2pfl.system.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["AskPassed", "BestGiven", "BestModels", "BestPlace", "CompareBest", "FetchBest", "OwnBest", "Passed"]
+__all__ = [
+    "AskPassed",
+    "BestGiven",
+    "BestModels",
+    "BestPlace",
+    "BestServer",
+    "CompareBest",
+    "FetchBest",
+    "OwnBest",
+    "Passed",
+]
 
 _SCORING_SECONDS = 300.0  # for a script that is still scoring the round in question; a hung one holds up nobody longer
 _PASSED_ROUNDS = 100  # a site asks within the round itself, so it is seldom more than one behind
@@ -46,6 +58,9 @@ class CompareBest(Request[OwnBest], reveals=Reveals.NOTHING, task="name the best
 
     loop: LoopId
     rounds: int
+    size: int = 0
+    digest: str = ""
+    """These two describe the model's bytes, for a server that has lost it."""
 
 
 class BestGiven(Message, reveals=Reveals.COMMON_MODEL):
@@ -85,6 +100,15 @@ class BestPlace(NamedTuple):
     """The folder of an earlier run, if a late site may have its end."""
 
 
+class BestServer(NamedTuple):
+    """The parts that only a server has."""
+
+    own_model: Callable[[int], Awaitable[Vector | None]]
+    """Gives its model after so many rounds, if it still has that."""
+    sites: Callable[[], int]
+    """The number of the run's sites, linked or not."""
+
+
 class BestModels:
     """The role that holds the best model of the present loop, and hands out those of earlier ones."""
 
@@ -94,7 +118,8 @@ class BestModels:
         self._node = place.node
         self._loop = LoopId(0, "")  # until `follow`
         self._size = 0
-        self._own_model: Callable[[int], Awaitable[Vector | None]] | None = None  # only at a server
+        self._server: BestServer | None = None
+        self._named: dict[Peer, CompareBest] = {}  # at a server, each site's word on a model that it lacks
         self._earlier: dict[LoopId, BestModel | None] = {}  # those of this run's earlier loops, without a folder
         self._compared: dict[Peer, object] = {}  # the link and the rounds of the last comparison with each partner
         self._scored: int | None = None  # the round that the script has neither ended nor told the others of
@@ -106,9 +131,9 @@ class BestModels:
     def rounds(self) -> int:
         return 0 if self.model is None else self.model.rounds
 
-    async def serve(self, loop: LoopId, own_model: Callable[[int], Awaitable[Vector | None]]) -> None:
-        """Be a loop's server. `own_model`: gives its model after so many rounds, if it still has that."""
-        self._own_model = own_model
+    async def serve(self, loop: LoopId, server: BestServer) -> None:
+        """Be a loop's server."""
+        self._server = server
         await self.follow(loop, size=0)
 
     async def follow(self, loop: LoopId, size: int) -> None:
@@ -154,11 +179,17 @@ class BestModels:
 
     async def compare(self, *, anew: bool = False) -> None:
         """Agree with each partner that does not know this node's best round, or with all of them `anew`."""
+        model = self.model
         rounds = self.rounds
         due = [peer for peer in self._place.partners() if anew or self._compared.get(peer) != (peer.active, rounds)]
         self._compared |= {peer: (peer.active, rounds) for peer in due}  # also a silent one, which costs only one wait
-        for peer, answer in (await self._ask(due, CompareBest(self._loop, rounds))).items():
-            await self._catch_up(peer, answer.rounds)
+        if not due:
+            return
+        news = CompareBest(self._loop, rounds)
+        if model is not None:
+            news = CompareBest(self._loop, rounds, len(model.content), await _digest(model))
+        for peer, answer in (await self._ask(due, news)).items():
+            await self._catch_up(peer, CompareBest(self._loop, answer.rounds))
 
     async def hand_on(self) -> None:
         """Call it before the node ends, since a script that has left its loop by `break` has told nobody."""
@@ -176,8 +207,7 @@ class BestModels:
         await wait_while(self._node, lambda: self._scored == question.rounds and not self._proposal, _SCORING_SECONDS)
         if question.rounds in self._passed:
             return Passed(has_passed=True)
-        is_server = self._own_model is not None
-        return Passed(is_server and await self.is_passed(question.rounds, asker=peer))
+        return Passed(self._server is not None and await self.is_passed(question.rounds, asker=peer))
 
     @CompareBest.handler
     async def hear(self, news: CompareBest, peer: Peer) -> OwnBest:
@@ -187,7 +217,7 @@ class BestModels:
         if self._is_present(news.loop, peer):
             # This script is about to keep the same model, which saves its transfer. `_take` ends the wait too.
             await wait_while(self._node, is_choosing, _SCORING_SECONDS)
-            await self._catch_up(peer, news.rounds)
+            await self._catch_up(peer, news)
         model = await self._model_for(peer, news.loop)
         return OwnBest(0 if model is None else model.rounds)
 
@@ -210,28 +240,42 @@ class BestModels:
 
     # -- the model ---------------------------------------------------------------------------------------------------
 
-    async def _catch_up(self, peer: Peer, rounds: int) -> None:
+    async def _catch_up(self, peer: Peer, news: CompareBest) -> None:
         """Get the model that a partner has named, if that is a later one."""
         async with self._turn:
-            if rounds <= self.rounds:
+            if news.rounds <= self.rounds:
                 return
-            if self._proposal is not None and self._proposal.rounds == rounds:
-                await self._take(self._proposal)
-            elif self._own_model is None:
-                await self._fetch(peer)
-            elif (content := await self._own_model(rounds)) is not None:
-                await self._take(BestModel(rounds, content))
+            if self._proposal is not None and self._proposal.rounds == news.rounds:
+                model: BestModel | None = self._proposal
+            elif self._server is None:
+                model = await self._fetch(peer, self._size)
+            else:
+                model = await self._at_server(self._server, peer, news)
+            if model is not None:
+                await self._take(model)
 
-    async def _fetch(self, peer: Peer) -> None:
-        spec = _spec(self._size)
+    async def _at_server(self, server: BestServer, peer: Peer, news: CompareBest) -> BestModel | None:
+        content = await server.own_model(news.rounds)
+        if content is not None:
+            return BestModel(news.rounds, content)
+        self._named[peer] = news
+        if not news.digest or 2 * [*self._named.values()].count(news) <= server.sites():
+            return None
+        model = await self._fetch(peer, news.size)
+        is_named = model is not None and (model.rounds, await _digest(model)) == (news.rounds, news.digest)
+        return model if is_named else None
+
+    async def _fetch(self, peer: Peer, size: int) -> BestModel | None:
+        spec = _spec(size)
         self._node.expect(spec)
         try:
             given = await peer.ask(FetchBest(self._loop))
         except LinkError, RemoteError:
             self._compared.pop(peer, None)  # so that the next round tries again
-            return
-        if given.content.schema == (spec,):
-            await self._take(BestModel(given.rounds, np.frombuffer(given.content[_CONTENT], np.uint8)))
+            return None
+        if given.content.schema != (spec,):
+            return None
+        return BestModel(given.rounds, np.frombuffer(given.content[_CONTENT], np.uint8))
 
     async def _take(self, model: BestModel) -> None:
         if model.rounds <= self.rounds:
@@ -263,6 +307,10 @@ class BestModels:
                 async for peer, reply in replies:
                     answers[peer] = reply
         return answers
+
+
+async def _digest(model: BestModel) -> str:
+    return await offload(len(model.content), vector_hash, model.content)
 
 
 def _spec(size: int) -> TensorSpec:

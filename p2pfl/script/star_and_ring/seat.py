@@ -45,7 +45,7 @@ from p2pfl.privacy.gate import Gate
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.steering import Steering
 from p2pfl.script.backend.best_file import LoopId
-from p2pfl.script.backend.best_models import BestModels, BestPlace
+from p2pfl.script.backend.best_models import BestModels, BestPlace, BestServer
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop, StopPlace
 from p2pfl.script.star_and_ring.adder import ScriptAdder
@@ -333,7 +333,8 @@ class ScriptSeat:
             self.steering.before_training = self.newer.keep
         self.stop.open()  # It ends with the node, which serves only this run.
         if self.is_server and not self.course.why_no_global_model:
-            await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), self.desk.own_model)
+            server = BestServer(self.desk.own_model, lambda: len(self.meeting.roll.expected))
+            await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), server)
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
         place = replace(place_in_run(self.meeting, self.shown_folder), leader=self.places.adder)

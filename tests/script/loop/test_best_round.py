@@ -11,6 +11,7 @@ from p2pfl.errors import ConfigError, RemoteError, SumLost, UserError
 from p2pfl.script.backend.best_models import BestModels, CompareBest, FetchBest
 from p2pfl.script.backend.interface import RoundMean
 from p2pfl.script.peers.loop_calls import LoopCalls
+from p2pfl.script.star_and_ring.model_desk import ModelDesk
 from p2pfl.script.stored.group_model import stored_model
 from tests.group.members import Hosts, as_after_a_kill, until
 from tests.script.backend.test_run_stop import ends_of, stored_values
@@ -160,7 +161,19 @@ async def test_a_site_whose_file_is_lost_gets_the_model_again(topology, tmp_path
 
 
 @costly
-async def test_a_server_takes_no_model_from_a_site(tmp_path, monkeypatch):
+async def test_a_server_that_has_lost_the_round_takes_it_from_most_sites(tmp_path, monkeypatch):
+    async def lost(desk, rounds):
+        return None
+
+    monkeypatch.setattr(ModelDesk, "own_model", lost)
+    means = {}
+    async with places("memory") as where:
+        await ends_of(where, "star", script(4, means), tmp_path)
+    assert stored_values(tmp_path) == [means[2][0]] * (SITES + 1)
+
+
+@costly
+async def test_a_server_takes_no_model_from_half_of_its_sites(tmp_path, monkeypatch):
     asked = []
     ask = p2pfl.Peer.ask
 
@@ -168,8 +181,8 @@ async def test_a_server_takes_no_model_from_a_site(tmp_path, monkeypatch):
         asked.append(type(request))
         return await ask(peer, request)
 
-    async def claim(role, *, anew=False):
-        await role._ask(role._place.partners(), CompareBest(role._loop, 1))  # the server no longer has that round
+    async def claim(role):
+        await role._ask(role._place.partners(), CompareBest(role._loop, 1, 32, "own"))  # the server has passed that
 
     monkeypatch.setattr(p2pfl.Peer, "ask", watched)
 
@@ -178,7 +191,7 @@ async def test_a_server_takes_no_model_from_a_site(tmp_path, monkeypatch):
         async for round in group.rounds(model, 4):
             model["w"] += 1
             await round.average()
-            if round.number == 2:
+            if round.number == 2 and group.index < SITES // 2:
                 await claim(next(role for role in group.node.roles if isinstance(role, BestModels)))
         return float(model["w"][0])
 

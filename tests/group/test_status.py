@@ -489,7 +489,8 @@ async def test_a_member_shows_that_it_has_consented(tmp_path, boards):
     for number in range(4):
         hosts.start(number, for_ever, may_be_left_out=number == 0)
     await asyncio.sleep(20)
-    assert ["has consented" in status.privacy.readers.detail for status in statuses(boards)] == [True] + [False] * 3
+    details = [status.privacy.readers.detail for status in statuses(boards)]
+    assert ["This site has consented" in detail for detail in details] == [True] + [False] * 3
     await stop(hosts)
 
 

@@ -271,21 +271,23 @@ async def test_a_host_with_a_limit_does_not_join_without_noise(site: Site) -> No
             await site.enrol(hub, epsilon_max=1.0)
 
 
-async def test_who_has_other_frozen_weights_does_not_join(tmp_path: Path) -> None:
+async def test_who_has_other_frozen_weights_does_not_join(tmp_path: Path, monkeypatch) -> None:
     """As from another revision of a pretrained model. What trains is sent, and may be anything."""
     code = tmp_path / "mine.py"
-    text = """from torch import nn
+    text = """import os
+from torch import nn
 def net(input_shape, outputs):
     frozen = nn.Linear(64, 8).requires_grad_(False)
-    nn.init.constant_(frozen.weight, {})
+    nn.init.constant_(frozen.weight, float(os.environ["REVISION"]))
     return nn.Sequential(nn.Flatten(), frozen, nn.Linear(8, outputs))
 """
     site = Site(tmp_path, from_mapping({**to_mapping(CONFIG), "model": {"name": f"{code}:net"}}))
     async with site.node("hub") as hub, site.node("a") as a, site.node("b") as b:
-        code.write_text(text.format(0.1))
+        code.write_text(text)
+        monkeypatch.setenv("REVISION", "0.1")
         first = await site.enrol(hub)
         other = await site.enrol(a, code=(f"{code}:net",))
-        code.write_text(text.format(0.125))  # as long as before would be taken for the same by Python's cache
+        monkeypatch.setenv("REVISION", "0.125")
         with pytest.raises(ConfigError, match=r"the frozen weights of model .* differ: \w{8} on this host, "):
             await site.enrol(b, code=(f"{code}:net",))
         end(first, other)

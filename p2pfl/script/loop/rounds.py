@@ -139,7 +139,7 @@ class GroupRounds[ModelT]:
         self._averages: LocalAverageCheck | None = None  # likewise
         self._skips: RoundSkips | None = None  # likewise, from LoopEntered on
         self._best: BestRound | None = None  # likewise
-        self.loads_kept = True
+        self._loads_kept = True
         """Whether the model ends with the kept round. Lightning's callback leaves its module at the last one."""
         self._is_finished = False  # whether the loop has had its last round, or the script has called `finish`
         self._finishing: int | None = None  # the round in which the script has called `finish`
@@ -612,7 +612,7 @@ class GroupRounds[ModelT]:
         assert self._best is not None, "the loop was entered"
         content = self._best.content()
         self._best.leave()
-        if content is not None and self.loads_kept:
+        if content is not None and self._loads_kept:
             self._taken = RoundStart(content, self._taken.rounds)  # the local state still is that of the last round
             self._put(content)
 

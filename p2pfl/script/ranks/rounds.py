@@ -137,7 +137,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         if self._share is not None:
             self._has_left = True
             self._task.note_end()
-            if self.loads_kept:
+            if self._loads_kept:
                 self._share = self._best_share or self._share
             self._script.load(*self._share)
 

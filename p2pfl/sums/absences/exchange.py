@@ -145,7 +145,7 @@ class ConsentExchange:
         self._task: asyncio.Task[None] | None = None
         rule.consents.site = "" if place.folder is None else rule.site
         self._renew_own_key()
-        self._read_folder()
+        self.read_folder()
 
     def open(self) -> None:
         """Begin the exchange on a node that runs. It ends with `close`, or when the node stops."""
@@ -303,7 +303,7 @@ class ConsentExchange:
             while True:
                 looked = node.changes
                 if self._clock() >= self._read_at + _POLL_SECONDS:
-                    self._read_folder()
+                    self.read_folder()
                 self._note_links()
                 self._show_own_wait()
                 self._tell_end()
@@ -357,7 +357,8 @@ class ConsentExchange:
         is_watched = math.isfinite(self._node.settings.report_seconds)  # a simulation reports no waits
         return is_watched and (self._wait is not None or bool(self._warned))
 
-    def _read_folder(self) -> None:
+    def read_folder(self) -> None:
+        """Take the consents that the operator has stored."""
         self._read_at = self._clock()
         if self._place.folder is None:
             return

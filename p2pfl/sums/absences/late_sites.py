@@ -251,7 +251,15 @@ class LateSites:
         if not self.names:
             return ()
         times = order_times(self._place.folder)
-        return tuple(site for site in self.names if times.get(site) != self._spent.get(site))
+        ordered = [site for site in self.names if times.get(site) != self._spent.get(site)]
+        exchange = exchange_of(self._node)
+        if exchange is None:
+            return tuple(ordered)
+        # The leader must have this site's new stance first. Its sum would begin at once, and go without this site.
+        known = tuple(filter(exchange.rule.excuses, ordered))
+        if len(known) < len(ordered):
+            exchange.read_folder()
+        return known
 
     def _spend_orders(self, returned: set[str]) -> None:
         """Without this, a site that has returned would be dismissed in each round in which it is the last."""

@@ -18,7 +18,7 @@ __all__ = ["RoundMetrics", "has_validation_rows", "over_ranks"]
 
 
 class RoundMetrics:
-    """What the module logs in one fit, at the end of each round."""
+    """Reads the metrics that the module logs in one fit, at the end of each round."""
 
     def __init__(self, trainer: Any, named: Collection[str], monitored: Collection[str]) -> None:
         self._trainer = trainer

@@ -75,7 +75,7 @@ def _inode_of(number: int) -> tuple[int, int] | None:
 
 
 def _common_inodes() -> set[tuple[int, int] | None]:
-    """What is meant to be shared: the standard streams, and the pipe by which `multiprocessing` cleans up."""
+    """The files that stay shared: the standard streams, and the pipe by which `multiprocessing` cleans up."""
     tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
     numbers = [*_STREAMS, getattr(tracker, "_fd", None)]
     return {_inode_of(number) for number in numbers if number is not None}

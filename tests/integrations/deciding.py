@@ -1,4 +1,4 @@
-"""What the trainers of test_decisions.py share: the task, the rows of the table, and a hand-written FedAvg.
+"""The common parts of test_decisions.py: the task, the rows of the table, and a hand-written FedAvg.
 
 A site has copies of one target, so neither the order nor the size of its batches changes a gradient. The level moves
 from 0 towards the training targets, and passes those of the validation on its way. The sites' own best rounds differ.
@@ -25,7 +25,7 @@ KILL_SECOND = 1000  # all that comes before the victim's place is over by then
 
 @dataclass(frozen=True)
 class Script:
-    """What a stock script asks of its trainer. A round is an epoch of plain SGD on the squared error."""
+    """The options that a stock script gives its trainer. A round is an epoch of plain SGD on the squared error."""
 
     stops_early: bool = False
     has_plateau: bool = False
@@ -61,7 +61,7 @@ class Start:
 
 @dataclass
 class Ending:
-    """What a site has when its trainer returns."""
+    """The state of a site when its trainer returns."""
 
     level: float
     """That of the model which the script ships."""

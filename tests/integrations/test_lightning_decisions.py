@@ -1,4 +1,4 @@
-"""What only Lightning has of a trainer's decisions. The table for both trainers is in test_decisions.py."""
+"""The decisions that only Lightning's trainer has. The table for both trainers is in test_decisions.py."""
 
 import numpy as np
 import pytest

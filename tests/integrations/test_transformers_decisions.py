@@ -1,4 +1,4 @@
-"""What test_decisions.py leaves out for Hugging Face's `Trainer`: refusals, lost files, and further evaluations."""
+"""Further cases for Hugging Face's `Trainer`: refusals, lost files, and further evaluations."""
 
 import logging
 import shutil

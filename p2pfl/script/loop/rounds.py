@@ -536,7 +536,7 @@ class GroupRounds[ModelT]:
         await self._best.keep(rounds, is_averaged=not isinstance(self._phase, RoundTraining))
 
     async def obstacles(self) -> BestObstacles:
-        """What this loop lacks for a trainer's decisions. It is a coroutine for the same reason as `_place`."""
+        """The obstacles to a trainer's decisions. It is a coroutine for the same reason as `_place`."""
         assert self._best is not None, "the loop is open"
         return BestObstacles(self._backend.why_no_global_model, self._best.obstacle)
 

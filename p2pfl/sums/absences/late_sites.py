@@ -97,7 +97,7 @@ class LateSites:
 
     @property
     def seconds(self) -> float:
-        """How long the first of `names` has been late."""
+        """The time for which the first of `names` has been late."""
         return self._clock() - min(self._since.values())
 
     @property

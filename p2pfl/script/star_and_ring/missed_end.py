@@ -58,7 +58,8 @@ class EndWatch:
         """Whether a site of gossip has no other to train with. Its rounds would make a model of its own data alone."""
         if self._course.has_server or len(self._course.sites) == 1:
             return False
-        if self._places.has_anyone_left_early:  # The rest may go on however few they are, so nobody need return.
+        # After a site has left early, the rest may go on however few they are, unless others have finished the run.
+        if self._places.has_anyone_left_early and not (self._places.has_anyone_finished or self._ends):
             return False
         return not any(map(self._meeting.is_at_work, self._node.peers))
 

@@ -15,7 +15,7 @@ from p2pfl.course.hosting.options import NodeOptions
 from p2pfl.course.hosting.running import RunResult, report
 from p2pfl.course.runs.run_folder import RunMark
 from p2pfl.course.runs.script_folders import COURSE_RUN
-from p2pfl.errors import ConfigError, CourseError, JournalError, RemoteProtocolError
+from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
@@ -154,23 +154,36 @@ class ModelDesk:
     async def end_with(
         self, fetched: FetchedModel | None, code: OwnCode, layout: ArrayLayout, options: NodeOptions, display: Display
     ) -> None:
-        """End this site's course, which the others have finished. Without their model, it keeps its own last one.
-
-        Raises CourseError if the site can have neither.
-        """
+        """End this site's course, which the others have finished. Without their model, it keeps its own last one."""
         stored = begun(options, self._node.id, None)
         params = np.empty(layout.numel, np.float32)
         if fetched is not None:
             by_name = ArrayLayout.of(dict(sorted(layout.shapes.items())))
             layout.write(params, by_name.views(_vector(fetched.given, by_name)))
         else:
-            params[:] = _own_last_model(stored, code)
+            params[:] = await self._own_last_model(stored, code)
         kept = self._begin_empty(options) if stored is None else resume_run(display, stored)
         with kept.folder:
             if fetched is not None and fetched.agreed:  # `p2pfl export` then calls it final, and this site hands it on.
                 await keep_agreed(kept.journal, params, fetched.agreed)
             ran = RunResult({}, 0.0, self._node.statistics())
             await asyncio.to_thread(report, kept, display, ran, layout, params)
+
+    async def _own_last_model(self, stored: StoredRun | None, code: OwnCode) -> Floats:
+        """The first weights stand in if the site has made no round, since an error would keep it from all later runs.
+
+        They pass for no result: `FinalWeights` raises RoundsAbandoned in each start, and `stored_model` refuses them.
+        Nor do they leave: a site of gossip hands out only an agreed model, and a later run compares them as any first
+        weights.
+        """
+        last = None if stored is None else stored.journal.last()
+        if last is not None and "params" in last.state:
+            return np.asarray(last.state["params"], np.float32)
+        received = await self.stored_model()
+        if received is not None:  # The script has begun to train it, and so has freed its own first weights.
+            return received.params
+        assert code.first is not None, "a script has first weights"
+        return code.first().params
 
     def _begin_empty(self, options: NodeOptions) -> OpenRun:
         """The run folder of a site that has missed all rounds."""
@@ -191,22 +204,6 @@ async def final_model_in(home: RunHome) -> ModelGiven:
     """The model with which a run's course has ended, with its tensors in the order of their names."""
     arrays = await asyncio.to_thread(load_file, home.path / COURSE_RUN / "model.safetensors")
     return ModelGiven(as_tensors(np.concatenate([arrays[name].ravel() for name in sorted(arrays)])))
-
-
-def _own_last_model(stored: StoredRun | None, code: OwnCode) -> Floats:
-    """The first weights stand in if the site has made no round, since an error would keep it from all later runs.
-
-    They pass for no result: `FinalWeights` raises RoundsAbandoned in each start, and `stored_model` refuses them. Nor
-    do they leave: a site of gossip hands out only an agreed model, and a later run compares them as any first weights.
-    """
-    last = None if stored is None else stored.journal.last()
-    if last is not None and "params" in last.state:
-        return np.asarray(last.state["params"], np.float32)
-    assert code.first is not None, "a script has first weights"
-    try:
-        return code.first().params
-    except ConfigError as error:  # This start has trained, and no longer has them.
-        raise CourseError("the run has finished without this site, which has no model of it; start it again") from error
 
 
 def as_tensors(params: Floats) -> Tensors:

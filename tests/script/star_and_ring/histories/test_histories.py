@@ -93,6 +93,19 @@ def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
 
 @pytest.mark.slow
 @pytest.mark.costly
+@pytest.mark.parametrize(
+    "seed",
+    [
+        15,  # it would train on alone, since one site has left early
+        17,  # it has hung in its first training, and the others have agreed on no model
+    ],
+)
+def test_a_hung_site_of_gossip_wakes_after_the_end(seed):
+    try_seed("ring-hangs", seed)
+
+
+@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(1, 101), [1, 2, 3, 4]))
 def test_an_endless_star_goes_on_with_true_means(seed):
     try_service(seed)

@@ -61,7 +61,10 @@ class EndWatch:
         # After a site has left early, the rest may go on however few they are, unless others have finished the run.
         if self._places.has_anyone_left_early and not (self._places.has_anyone_finished or self._ends):
             return False
-        return not any(map(self._meeting.is_at_work, self._node.peers))
+        # A site that hangs is linked too, but sends no model.
+        return not any(
+            self._meeting.is_at_work(peer) for peer in self._node.peers if peer.id not in self._node.dismissed
+        )
 
     @property
     def is_over(self) -> bool:

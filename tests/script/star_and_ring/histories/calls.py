@@ -31,14 +31,14 @@ def judge_calls(record):
         # A round whose mean was lost makes its call again, on the next model.
         model = None if record.plan.column.is_gossip or contents.call == AFTER else contents.model
         other = first.setdefault((contents.call, model), note)
-        if not is_close(note.result, other.result) and not _may_be_split(record.plan, note):
+        if not is_close(note.result, other.result) and not _may_be_split(record, note):
             yield Breach("two results of one call", note, f"node {other.site} got {other.contributors}")
 
 
-def _may_be_split(plan, note):
-    return plan.column.is_gossip and any(
-        fault.kind in ("freeze", "split") and fault.begin < note.time for fault in plan.faults
-    )
+def _may_be_split(record, note):
+    plan = record.plan
+    is_cut = any(fault.kind in ("freeze", "split") and fault.begin < note.time for fault in plan.faults)
+    return plan.column.is_gossip and (is_cut or record.has_late_company(note))
 
 
 def _is_true_result(record, note, contents):

@@ -76,6 +76,18 @@ class Record:
         """The history of one run. A script that is started again passes through the runs that it has finished."""
         return Record(self.plan, [note for note in self.notes if note.run == run or note.kind == "start"])
 
+    def has_late_company(self, note):
+        """Whether this site and another were both away when the first site closed, and have met again since.
+
+        In gossip they are then like one side of a split: they cannot know that the run is over.
+        """
+        closed = self.of("closed")
+        if not closed:
+            return False
+        outages = [each for each in self.plan.faults if each.kind in ("hang", "kill")]
+        late = {each.nodes[0] for each in outages if each.begin < closed[0].time < each.end <= note.time}
+        return note.site in late and len(late) > 1
+
     def was_warned(self, note, pattern, since=0.0):
         """Whether this start of the site's script has had such a warning."""
         warnings = self.of("warning", site=note.site, start=note.start)

@@ -73,6 +73,8 @@ def _judge_late_site(record, note):
     gone -= {(each.site, each.start) for each in record.of("left")}  # the run went on without such a site
     if not gone or record.of("break", site=note.site) or _is_on_one_side(record.plan, note):
         return
+    if column.is_gossip and record.has_late_company(note):
+        return
     gone_sites = {site for site, _ in gone}
     finals = [each for each in record.of("final") if each.site in gone_sites and each is not note]
     if column.is_gossip:  # `break` leaves a site its own model, and only its next start shows the agreed one

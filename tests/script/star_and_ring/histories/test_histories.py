@@ -98,6 +98,7 @@ def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
     [
         15,  # it would train on alone, since one site has left early
         17,  # it has hung in its first training, and the others have agreed on no model
+        78,  # another site returns after the end, and finds only the one that hangs
     ],
 )
 def test_a_hung_site_of_gossip_wakes_after_the_end(seed):

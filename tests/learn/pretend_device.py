@@ -1,7 +1,8 @@
 """A device for tests, named `pretend`: it computes on the CPU, and refuses what CUDA or mps would refuse.
 
 Importing this module registers it with torch, once in a process. There are two of them. They count how often the host
-would have to wait for a real device, and the memory that tensors take.
+would have to wait for a real device, the copies from and to the host, and the memory that tensors take. A copy through
+pinned memory that does not block is made as late as a real device could make it.
 test_pretend_device.py has an example of each rule.
 """
 
@@ -10,12 +11,14 @@ from __future__ import annotations
 import gc
 import os
 import sys
+import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,6 +29,7 @@ __all__ = ["BACKEND", "DEVICE", "PretendTensor", "peak_memory", "plug_in"]
 
 aten = torch.ops.aten
 _CROSSING = {aten._to_copy.default, aten.copy_.default}  # operations between devices
+_ALLOCATING = {aten.new_empty.default, aten.empty_like.default}  # they read no numbers, also for another device
 _READING = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}  # the host needs a value, or a size
 _INDEXED = {aten.index, aten.index_put_, aten.index_put, aten._index_put_impl_}  # CUDA takes indices from the CPU here
 _RESHAPING = {aten.squeeze_, aten.unsqueeze_, aten.t_, aten.transpose_}  # in place
@@ -33,17 +37,40 @@ _FILLING = {"fill", "masked_fill", "index_fill", "index_put", "_index_put_impl",
 
 
 class PretendStream:
-    """A stream, and its events. All work is done at once."""
+    """A stream, and its events. All work is done at once, except for `Backend.pending` and `Backend.elsewhere`."""
 
     def __init__(self, device: object = None) -> None:
-        pass
+        self._copy: object = None  # the last one that was pending before this event
 
     def record_event(self) -> PretendStream:
-        BACKEND.events.append("given")
-        return self
+        event = PretendStream()
+        if BACKEND.pending:
+            event._copy = BACKEND.pending[-1]
+        else:
+            BACKEND.events.append("given")
+        return event
 
     def synchronize(self) -> None:
-        BACKEND.events.append("fetched")
+        if self._copy is None:
+            BACKEND.events.append("fetched")
+        else:
+            BACKEND.waits += not BACKEND.aside
+            BACKEND.finish_copies(self._copy)
+
+
+class Crossing(NamedTuple):
+    """A copy between the host and a device."""
+
+    nbytes: int
+    is_pinned: bool
+    thread: int
+
+
+class _Pending(threading.local):
+    """Each thread has its own, so that none completes the copies for which another has failed to wait."""
+
+    def __init__(self) -> None:
+        self.copies: deque[Callable[[], object]] = deque()
 
 
 class Backend(_DummyBackendModule):
@@ -65,7 +92,26 @@ class Backend(_DummyBackendModule):
 
     def __init__(self) -> None:
         self.events: list[str] = []
+        self.crossings: deque[Crossing] = deque(maxlen=100_000)
+        self.pinned: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+        self.elsewhere: list[Callable[[], object]] = []  # work on a script's own stream, which lags until a wait
+        self._pending = _Pending()
         self._counted: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    @property
+    def pending(self) -> deque[Callable[[], object]]:
+        return self._pending.copies
+
+    def finish_copies(self, last: object = None) -> None:
+        """Make the pending copies, up to this one if it is given."""
+        while self.pending and (last is None or last in self.pending):
+            self.pending.popleft()()
+
+    def synchronize(self, device: object = None) -> None:
+        self.waits += 1
+        self.finish_copies()
+        while self.elsewhere:
+            self.elsewhere.pop(0)()
 
     def count(self, storage: torch.UntypedStorage) -> None:
         """Count this memory as allocated until its last tensor is gone."""
@@ -181,6 +227,23 @@ class PretendTensor(torch.Tensor):
 def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     BACKEND.use()
     BACKEND.operations += 1
+    if func in _ALLOCATING and kwargs.get("device") == torch.device("cpu"):
+        return _host_memory(func, args, kwargs)
+    if func is aten.copy_.default and _is_put_off(*args):
+        return args[0]
+    if not func.is_view:
+        BACKEND.finish_copies()  # a stream keeps its order
+    return _compute_now(func, args, kwargs)
+
+
+def _host_memory(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
+    made = func(*_mapped(_inner, args), **kwargs | {"pin_memory": False})
+    if kwargs.get("pin_memory"):
+        BACKEND.pinned.add(made.untyped_storage())
+    return made
+
+
+def _compute_now(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flat = _leaves((*args, *kwargs.values()))
     here = [each for each in flat if isinstance(each, PretendTensor)]
     device = kwargs.get("device") or here[0].device
@@ -189,6 +252,8 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     assert BACKEND.aside or not any(each.unrecorded for each in here), f"{func} got a tensor of another stream"
     if func not in _CROSSING:
         _check_devices(func, args, kwargs, here)
+    elif hosts:
+        BACKEND.crossings.append(Crossing(here[0].inner.nbytes, False, threading.get_ident()))
     if func is aten.copy_.default:
         _inner(args[0]).copy_(_inner(args[1]))
         return args[0]
@@ -207,6 +272,16 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return given[id(each)] if id(each) in given else _placed(each, device)
 
     return _mapped(wrapped, found)
+
+
+def _is_put_off(target: Tensor, source: Tensor, non_blocking: bool = False) -> bool:
+    """Queue a copy if it would not block. It reads its source only when somebody waits for it."""
+    host = target if target.is_cpu else source
+    if not (non_blocking and host.is_cpu and host.untyped_storage() in BACKEND.pinned):
+        return False
+    BACKEND.crossings.append(Crossing(host.nbytes, True, threading.get_ident()))
+    BACKEND.pending.append(lambda: _inner(target).copy_(_inner(source)))
+    return True
 
 
 def _leaves(value: Any) -> list[Any]:
@@ -292,6 +367,8 @@ def _made_on_host(operation: Any) -> Any:
 
 def _copied(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     BACKEND.waits += not BACKEND.aside and to.device != source.device
+    if to.is_cpu != source.is_cpu:
+        BACKEND.crossings.append(Crossing(to.nbytes, False, threading.get_ident()))
     _inner(to).copy_(_inner(source))
     return to
 

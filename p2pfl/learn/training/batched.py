@@ -32,6 +32,7 @@ from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_o
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
 from p2pfl.learn.training.transfers import upload
 from p2pfl.modules.internals import call_internal
+from p2pfl.modules.mover import to_host
 
 __all__ = ["cohort_parts", "cohort_results", "stacked", "suits", "together", "width_of"]
 
@@ -147,7 +148,8 @@ def _host_rows(matrix: Tensor, length: int) -> list[Tensor]:
     So a result that is kept, such as a client's personal model, does not keep the memory of its whole group.
     """
     pieces = torch.split(matrix, max(1, _CACHE_BYTES // (4 * matrix.shape[1])))
-    return [row for piece in pieces for row in piece.to("cpu", copy=len(pieces) > 1)[:, :length].unbind(0)]
+    hosted = pieces if matrix.is_cpu and len(pieces) == 1 else to_host(pieces)
+    return [row for piece in hosted for row in piece[:, :length].unbind(0)]
 
 
 def _progress(fits: Sequence[Fit], parts: Sequence[Part], losses: Tensor) -> TrainingProgress:

@@ -13,6 +13,7 @@ from functools import partial
 from numbers import Real
 from typing import Any
 
+import torch
 from torch import Tensor, contiguous_format, nn
 
 from p2pfl.errors import ConfigError, require
@@ -23,6 +24,7 @@ from p2pfl.learn.tensor_kinds import Constants, tensors_of
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.corrected import CorrectedSteps, MeasuredSteps
 from p2pfl.learn.training.train import Fit, FitResult
+from p2pfl.modules.mover import copy_into
 from p2pfl.modules.names import named_tensors
 
 __all__ = ["fit_module", "require_read"]
@@ -53,7 +55,7 @@ def require_read(spec: TrainSpec, read: Collection[str]) -> None:
 def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
     """Call `train(module=...)` with a copy of the module, and read the weights back. Raises ConfigError."""
     layout, path = work.model.layout, work.spec.function
-    vector = work.params.to(work.device, copy=True)
+    vector = copy_into(torch.empty_like(work.params, device=work.device), work.params)
     with work.model.using(vector, training=True, seed=work.seed):  # it also seeds the generators in the model's file
         module = work.model.module if work.model.copy_flaw else _ordinary_copy(work.model.module)
         constants = Constants(tensors_of(module), "leave it trainable in the constructor, and freeze it in your loop")

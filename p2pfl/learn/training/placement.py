@@ -18,6 +18,7 @@ from p2pfl.learn.training.accelerator import Accelerator, is_out_of_memory
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, fit_plainly
 from p2pfl.learn.training.transfers import deferred, upload
 from p2pfl.learn.training.user_function import takes_arrays
+from p2pfl.modules.mover import copy_into, to_host
 
 __all__ = ["evaluate_there", "fit_cohort_there", "fit_there"]
 
@@ -52,7 +53,7 @@ def _placed_alone(work: Fit, accelerator: Accelerator) -> Fit:
     model = accelerator.model(work.model)
     drift = None if work.drift is None else upload(work.drift, accelerator.device)
     if work.spec.function:  # it may read `model.initial`, and so gets another vector to train
-        model.initial.copy_(work.model.initial)
+        copy_into(model.initial, work.model.initial)
     shard = work.shard if work.spec.function else accelerator.shard(work.shard)  # see `user_function._offered`
     return replace(work, model=model, shard=shard, drift=drift, place=model.initial)
 
@@ -122,8 +123,9 @@ def _attempt(train: Callable[[Fit], FitResult], work: Fit, accelerator: Accelera
     """One try at a training. The vectors of the result are in host memory."""
     there = _placed_alone(work, accelerator)
     found = train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces))
-    params = found.params if found.params.device.type == "cpu" else work.room().copy_(found.params)
-    return replace(found, params=params, memory=None if found.memory is None else found.memory.cpu())
+    params = found.params if found.params.device.type == "cpu" else copy_into(work.room(), found.params)
+    memory = found.memory if found.memory is None or found.memory.is_cpu else to_host([found.memory])[0]
+    return replace(found, params=params, memory=memory)
 
 
 def evaluate_there(
@@ -136,7 +138,7 @@ def evaluate_there(
         try:
             with accelerator.busy():
                 there = accelerator.model(model)
-                return evaluate(there.initial.copy_(params), there, accelerator.shard(shard), batch_size, own)
+                return evaluate(copy_into(there.initial, params), there, accelerator.shard(shard), batch_size, own)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise

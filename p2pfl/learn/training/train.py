@@ -27,6 +27,7 @@ from p2pfl.learn.training.private import Clipper, PrivateSteps, secret_number
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
 from p2pfl.learn.training.transfers import copy_on, upload
 from p2pfl.modules.internals import call_internal
+from p2pfl.modules.mover import copy_into
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -112,7 +113,7 @@ class Fit:
 
     def begin(self) -> Tensor:
         """A copy of `params` in the result's memory, to be trained."""
-        return self.room().copy_(self.params)
+        return copy_into(self.room(), self.params)
 
     @property
     def start(self) -> Tensor:

@@ -1,4 +1,4 @@
-"""Copies between the host and an accelerator that overlap with its computations.
+"""Lets the copies of modules/mover.py overlap with an accelerator's computations.
 
 A device works off a stream of operations, and the host runs ahead of it. An ordinary copy makes the host wait until
 that stream is empty. These copies have a stream of their own, so the host waits only for the copy itself.
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.memory import duplicate
+from p2pfl.modules.mover import copy_into, has_streams
 
 __all__ = ["copy_on", "deferred", "upload"]
 
@@ -24,7 +25,7 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor.to(device)
     backend = getattr(torch, device.type)
     with backend.stream(stream):
-        there = tensor.to(device)
+        there = copy_into(torch.empty_like(tensor, device=device), tensor)
     there.record_stream(backend.current_stream(device))  # or the next copy might reuse memory that is yet to be read
     return there
 
@@ -51,6 +52,4 @@ def deferred[ResultT](fetch: Callable[[], ResultT], device: torch.device) -> Cal
 
 @cache
 def _copy_stream(device: torch.device) -> Any:
-    """None for devices without streams, such as mps, which shares the host's memory."""
-    make = None if device.type == "cpu" else getattr(getattr(torch, device.type), "Stream", None)
-    return None if make is None else make(device)
+    return getattr(torch, device.type).Stream(device) if has_streams(device) else None

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 
 from p2pfl.compute.modes import default_modes
 from p2pfl.course.build import Setup
+from p2pfl.course.compute_options import compute_on
 from p2pfl.course.simulation.api import note_default_data, now_or_awaited, sound_outcome
 from p2pfl.course.simulation.arguments import (
     AlgorithmChoice,
@@ -30,6 +31,8 @@ from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 
 if TYPE_CHECKING:
+    import torch
+
     from p2pfl.compute.job import Compute
     from p2pfl.course.simulation.checkpoint import Checkpoint
     from p2pfl.course.simulation.run import Outcome
@@ -77,6 +80,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     algorithm: AlgorithmChoice | None = None,
     rounds: int | None = None,
     roles: SeatRoles | None = None,
+    device: str | torch.device | None = None,
     **more: Any,
 ) -> Outcome | ScriptOutcome:
     """Simulate a course or a script on virtual time.
@@ -96,6 +100,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
     `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node.
     `rounds`: replaces `course.rounds`. `compute`: runs the training; by default the simulation's own thread does.
+    `device`: trains and evaluates there, such as "cuda" or "auto"; see `--compute.device`. By default, the CPU does.
     `told`: is called with the time, the seat and the event, for every other event. `start`: the checkpoint to continue
     from, such as `outcome.end`.
 
@@ -116,7 +121,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         from p2pfl.script.simulation.outcome import simulate_script  # noqa: PLC0415 - loads the group's code
 
         of_courses = {"compute": compute, "start": start, "data": data, "model": model, "algorithm": algorithm}
-        for name, value in (of_courses | {"rounds": rounds, "roles": roles}).items():
+        for name, value in (of_courses | {"rounds": rounds, "roles": roles, "device": device}).items():
             require(value is None, f"{name} is for courses; pass what a script needs in arguments=")
         return simulate_script(course, settings=settings, **more)
     course = cast("Course", course)  # a function is a script
@@ -125,6 +130,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     config = context.run(sized, config, course, changes, data)
+    if device is not None:
+        require(compute is None, "device is given together with compute, which has its own; leave one of them out")
+        compute = context.run(compute_on, str(device), config)
     if not names_data(course, data, changes):
         context.run(note_default_data, config)
     if not (isinstance(course, Setup) and course.config is config and data is None):

@@ -15,6 +15,7 @@ from p2pfl.cli.main import loading
 from p2pfl.cli.tune_options import PAUSING, TuneOptions, plan, warnings_of
 from p2pfl.course.build import prepare
 from p2pfl.course.catalogue import entry_of
+from p2pfl.course.compute_options import compute_on
 from p2pfl.course.config import Config, check_end, idle_notes, to_mapping, with_settings
 from p2pfl.course.identity import short_name
 from p2pfl.course.kinds import kind_of_family
@@ -93,7 +94,7 @@ def tune_command(arguments: list[str], reading: tuple[Any, ...] = ()) -> int:
         if record.findings:
             display.line(f"resuming {record.path}, which has the results of {len(record.findings)} steps")
         try:
-            TrialSearch(planned, variants, options.goal, record, display).run(workers)
+            TrialSearch(planned, variants, options.goal, record, display).run(workers, options.compute.device)
         except KeyboardInterrupt:
             display.line(f"interrupted; the same command resumes {record.path}")
             raise
@@ -126,6 +127,7 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
             kind_of_family(entry_of(name).kind).measures_rounds,
             f"course.name is {name!r}, which has no metric to tune; use p2pfl simulate",
         )
+    compute_on(options.compute.device, configs[0], field="--compute.device")  # or each trial would fail on its own
     if options.scheduler in PAUSING:
         where = f"--scheduler {options.scheduler}"
         require("course.rounds" not in space, f"{where} chooses the rounds itself; remove course.rounds from --over")

@@ -39,6 +39,14 @@ _TRIALS = 20
 
 
 @dataclass(frozen=True, slots=True)
+class TrialCompute:
+    """Choose where the trials train."""
+
+    device: str = "cpu"
+    """As for `p2pfl simulate`. The workers get equal shares of the memory of one device."""
+
+
+@dataclass(frozen=True, slots=True)
 class TuneOptions(CourseOptions):
     """Search for the best settings of a course. Each trial is a simulation with its own run folder.
 
@@ -68,6 +76,7 @@ class TuneOptions(CourseOptions):
     world: WorldOptions = field(default_factory=WorldOptions)
     workers: int = bounded(1, least=1)
     """Number of trials that run at the same time, each in its own process."""
+    compute: TrialCompute = field(default_factory=TrialCompute)
     metric: str = ""
     """The metric that trials are compared by, any that rounds report; empty: course.best_by."""
     best: str = one_of(*BETTER)

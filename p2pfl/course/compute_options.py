@@ -13,8 +13,9 @@ from p2pfl.errors import require, unknown
 
 if TYPE_CHECKING:
     from p2pfl.compute.job import Compute
+    from p2pfl.course.config import Config
 
-__all__ = ["COMPUTES", "ComputeOptions", "device_lines", "device_usage", "make_compute"]
+__all__ = ["COMPUTES", "ComputeOptions", "compute_on", "device_lines", "device_usage", "make_compute"]
 
 COMPUTES = ("inline", "cohort", "threads", "processes", "ray")
 _LEAST = 100_000  # weights: a rule of thumb, below which an accelerator waits longer for its orders than it computes
@@ -44,8 +45,8 @@ class ComputeOptions:
         require(not self.address or self.name == "ray", elsewhere)
 
 
-def make_compute(options: ComputeOptions, auto: str) -> Compute:
-    """Make the chosen backend. `auto`: the name that "auto" stands for.
+def make_compute(options: ComputeOptions, auto: str, sharers: int = 1) -> Compute:
+    """Make the chosen backend. `auto`: the name that "auto" stands for. `sharers`: the processes that share its device.
 
     Raises ConfigError for an unknown name, and for a device that is not there, or that the backend cannot use.
     """
@@ -67,7 +68,19 @@ def make_compute(options: ComputeOptions, auto: str) -> Compute:
         return _on_cpu(name, options.workers)
     if name == "processes":
         return DeviceProcesses([str(device) for device in devices], options.workers, least)
-    return Accelerated(_on_cpu(name, options.workers), Accelerator(devices[0]), least)
+    return Accelerated(_on_cpu(name, options.workers), Accelerator(devices[0], sharers), least)
+
+
+def compute_on(device: str, config: Config[Any], sharers: int = 1, field: str = "device") -> Compute | None:
+    """The backend of a simulation on this device; None for the usual one. Raises ConfigError, which names `field`."""
+    kind = config.shape.kind
+    if device == "cpu" or (device == "auto" and not kind.trains):
+        return None
+    require(kind.trains, f"{field} is {device}, but {config.course.name} computes only on the CPU; leave it out")
+    from p2pfl.learn.training.accelerator import devices_of
+
+    devices_of(device, field)
+    return make_compute(ComputeOptions(device=device), kind.compute, sharers)
 
 
 def _on_cpu(name: str, workers: int) -> Compute:
@@ -82,7 +95,7 @@ def _on_cpu(name: str, workers: int) -> Compute:
     return Threads(workers or 1) if name == "threads" else Inline()
 
 
-def device_usage(compute: Compute, seconds: float) -> dict[str, object]:
+def device_usage(compute: Compute | None, seconds: float) -> dict[str, object]:
     """The devices that a backend has used in a run of so many seconds, for report.json."""
     usages = getattr(compute, "usages", [])  # only the backends for accelerators have them
     if not usages:

@@ -97,6 +97,7 @@ class Learner:
     is_judged_by_clients: bool = field(default=False, kw_only=True)  # see `Goal.of_clients`
     is_unseen: bool = field(default=False, kw_only=True)  # in gossip: it only mixes and evaluates
     client_state: ClientState = field(default_factory=ClientState, kw_only=True)  # what `train.function` keeps
+    may_stay: bool = field(default=False, kw_only=True)  # see `Fit.may_stay`
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -259,8 +260,9 @@ class Learner:
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         arguments = params, self.model, shard, spec, seed, round, drift, memory
         job = FitJob(
-            *arguments, task=task, private=private, by_step_length=self.by_step_length, state=self.client_state.packed
-        )
+            *arguments, task=task, private=private, by_step_length=self.by_step_length, state=self.client_state.packed,
+            may_stay=self.may_stay,
+        )  # fmt: skip
         try:
             found = await self._fitted(job, spec)
         except ComputeError:

@@ -8,7 +8,8 @@ from copy import copy
 from functools import lru_cache
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Self
+from typing import Any, Self
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -19,12 +20,25 @@ from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
+from p2pfl.modules.mover import copy_into
 from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.trees.updates import TensorSpan
 from p2pfl.wire.arrays import tensor_over
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 
-__all__ = ["Payload"]
+__all__ = ["Payload", "vector_behind"]
+
+_blanks: WeakValueDictionary[int, np.ndarray[Any, Any]] = WeakValueDictionary()  # by length; stand-ins share them
+
+
+class _StandIn(np.ndarray[Any, Any]):
+    vector: Tensor
+
+
+def vector_behind(tensors: Tensors) -> Tensor | None:
+    """The vector on the accelerator, if these tensors are its `Payload.stand_in`."""
+    origin: object = tensors.buffers[0].obj if tensors.buffers else None
+    return origin.vector if isinstance(origin, _StandIn) else None
 
 
 @lru_cache(maxsize=256)
@@ -121,6 +135,18 @@ class Payload:
             return Tensors(self.schema, sent)
         return Tensors(self.schema, map(as_buffer, self.split(vector).values()))
 
+    def stand_in(self, vector: Tensor) -> Tensors:
+        """Tensors that carry a model on an accelerator through the messages of a simulation, without a copy.
+
+        They have the model's size, so traffic and virtual time stay the same. Their own numbers are NaN, so code that
+        took them for the model's would fail, and not compute a wrong one.
+        """
+        if (blank := _blanks.get(self.numel)) is None:
+            blank = _blanks[self.numel] = np.full(self.numel, np.nan, np.float32)
+        array = blank.view(_StandIn)
+        array.vector = vector
+        return Tensors(self.schema, (array.data,))
+
     def packed(self, tensors: Tensors) -> Tensor:
         """Convert sent tensors back to the vector, to save it and send it again later."""
         if self.halved and len(self.sizes) == 1:
@@ -137,7 +163,9 @@ class Payload:
         """
         if tensors.schema != self.schema:
             raise RemoteProtocolError(f"received {tensors}; the agreed tensors are {', '.join(map(str, self.schema))}")
-        if self.halved:
+        if (on_device := vector_behind(tensors)) is not None:
+            vector = copy_into(empty(self.numel), on_device)
+        elif self.halved:
             vector = self._widened(tensors)
         elif len(tensors.buffers) == 1:
             vector = from_buffer(tensors.buffers[0], self.numel)

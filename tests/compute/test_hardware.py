@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from p2pfl.learn.training.accelerator import devices_of
+from tests.learn.pretend_plugin import python_path
 from tests.preloaded import NODE
 from tests.sweeps import full
 
@@ -71,6 +72,55 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, tmp_path: Path, monk
     here, there = (load_file(tmp_path / where / "model.safetensors") for where in ("cpu", device))
     torch.testing.assert_close(there, here, rtol=0, atol=1e-2 if case == "bfloat16" else 1e-3)
     assert report["device"].startswith(device) and 0 < report["device_load"] <= 1
+
+
+PROGRAM = """
+import json, sys
+from pathlib import Path
+import torch
+import p2pfl
+from p2pfl.aggregators.mean import WeightedMean
+from p2pfl.course.tuning import sweep_runs
+
+device, folder = sys.argv[1], Path(sys.argv[2])
+added, take = [], WeightedMean._take
+WeightedMean._take = lambda mean, vector, weight: added.append(vector.device.type) or take(mean, vector, weight)
+"""
+SIMULATION = """
+for settings in {}, {"model.name": "cnn", "train.optimizer": "Adam", "train.lr": 1e-4}:
+    here = p2pfl.simulate("digits", rounds=2, settings=settings)
+    added.clear()
+    there = p2pfl.simulate("digits", rounds=2, settings=settings, device=device)
+    assert set(added) == {device}, f"the updates were added on {set(added)}"
+    torch.testing.assert_close(there.params, here.params, rtol=0, atol=2e-3)
+"""
+SWEEP = """
+sweep_runs._LONG_SECONDS = sweep_runs._START_SECONDS = -1.0  # These runs are too short to be worth a worker.
+usual = {"algorithms": ["fedavg"], "rounds": 2}
+there = p2pfl.sweep("digits", **usual, workers=2, device=device, folder=folder).outcomes["fedavg"]
+assert len(added) == there[0].rounds[0].participants * 2, "only the first run may be made in this process"
+here = p2pfl.sweep("digits", **usual, workers=1).outcomes["fedavg"]
+for seed in here:
+    torch.testing.assert_close(there[seed].params, here[seed].params, rtol=0, atol=1e-3)
+    assert json.loads((folder / f"fedavg/seed-{seed}/report.json").read_text())["device"].startswith(device)
+"""
+PROGRAMS = {"a simulation adds on the device": SIMULATION, "a sweep's workers share it": SWEEP}
+
+
+@pytest.mark.hardware
+@pytest.mark.parametrize("case", PROGRAMS)
+def test_a_program_names_its_device(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    subprocess.run([sys.executable, "-c", PROGRAM + PROGRAMS[case], real_device(monkeypatch), tmp_path], check=True)
+
+
+@pytest.mark.full
+@pytest.mark.costly
+@pytest.mark.slow
+@pytest.mark.parametrize("case", PROGRAMS)
+def test_these_programs_work_on_the_pretend_device(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
+    roomy = "torch.pretend.total = 10**10\n"
+    subprocess.run([sys.executable, "-c", PROGRAM + roomy + PROGRAMS[case], "pretend", tmp_path / "runs"], check=True)
 
 
 @pytest.mark.costly

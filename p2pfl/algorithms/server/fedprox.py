@@ -27,7 +27,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, sends_as_trained
 
 __all__ = ["FEDPROX", "FedProxSettings"]
 
@@ -52,6 +52,7 @@ class ProximalTraining(Training):
         self._train = train
         self._stragglers = stragglers
 
+    @sends_as_trained
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         found = await learner.fit(received, round, train=self._work(learner, round))
         return Trained(found.params, found.num_examples, found.loss)

@@ -366,6 +366,8 @@ class _Stretch:
 
         def roles(seat: int, compute: Compute) -> tuple[object, ...]:
             made = setup.roles(seat, training.on(seat, compute) if training else compute, stop)
+            if training is not None:
+                training.let_updates_stay(made)
             if seat in start.roles:
                 resuming = (role for role in made if isinstance(role, Resumes))
                 for role, state in zip(resuming, start.roles[seat], strict=True):

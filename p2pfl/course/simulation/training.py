@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
+from p2pfl.compute.accelerated import Accelerated
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute
@@ -55,6 +56,8 @@ class SimulatedTraining:
         self.soundness = Soundness(setup)
         self._losses = LossHistory()
         self.only_asked = setup.algorithm.roles == (Server, Trainer)
+        # Other servers and attackers may read any update, and workers send theirs through host memory anyway.
+        self._adds_on_device = self.only_asked and setup.adversary is None and isinstance(compute, Accelerated)
         self._writes = internal(setup.model.initial, "_version")  # torch counts them
 
     def begin_world(self) -> Compute:
@@ -65,6 +68,11 @@ class SimulatedTraining:
     def on(self, seat: int, device: Compute) -> Compute:
         """Wrap the device of a seat, to record and count its trainings."""
         return self.soundness.on(seat, self.attempts.on(seat, self.meter.on(device)))
+
+    def let_updates_stay(self, roles: Sequence[object]) -> None:
+        """Let a client of a fixed server leave its updates on the accelerator. A subclass masks them in host memory."""
+        if self._adds_on_device and type(client := roles[0]) is Trainer:
+            client.outbox.let_updates_stay()
 
     def notice(self, seconds: float, event: Event) -> None:
         """Show an event to the checks. Few missing updates are evidence, since `soundness` sees all trainings."""

@@ -167,6 +167,10 @@ class Record:
         self.findings[finding.trial, finding.round] = finding
         self._lines.add(orjson.dumps(asdict(finding)).decode())
 
+    def __getstate__(self) -> dict[str, Path]:
+        """A worker gets only the path, since the lock and the results belong to this process."""
+        return {"path": self.path}
+
     def __enter__(self) -> Self:
         return self
 

@@ -53,13 +53,13 @@ class TrialSearch:
         firsts = accumulate(sizes, initial=1)
         self._brackets = [Bracket(rungs, first) for rungs, first in zip(self.plan.ladders, firsts, strict=False)]
 
-    def run(self, workers: Sequence[TrialWorker]) -> TrialResult:
-        """Run all trials on these processes. Returns the best trial. Raises CourseError if all trials failed."""
+    def run(self, workers: Sequence[TrialWorker], device: str = "cpu") -> TrialResult:
+        """Run all trials on these processes, which share a device. Returns the best. Raises CourseError if all fail."""
         under_way: dict[TrialWorker, TrialStep] = {}
         while True:
             for worker in workers:
                 if worker not in under_way and (step := self.ask()) is not None:
-                    worker.begin(self._task(step))
+                    worker.begin(self._task(step, device, len(workers)))
                     under_way[worker] = step
             if not under_way:
                 return self.best()
@@ -105,10 +105,10 @@ class TrialSearch:
             point = self._points[trial - 1] = self.variants.fitted(self.plan.guide.propose(trial, told))
         self.record.propose(trial, point)
 
-    def _task(self, step: TrialStep) -> TrialJob:
+    def _task(self, step: TrialStep, device: str, sharers: int) -> TrialJob:
         every = next(bracket.every for bracket in self._brackets if step.trial in bracket.trials)
         folder = self.record.path / f"trial-{step.trial}"
-        return TrialJob(to_mapping(self.config(step)), str(folder), step.rounds, every)
+        return TrialJob(to_mapping(self.config(step)), str(folder), step.rounds, every, device, sharers)
 
     def _goal_of(self, settings: Point) -> Goal:
         """The goal for one trial. If the clients judge any trial, they judge all those that they evaluate."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.compute.modes import default_modes
+from p2pfl.course.compute_options import compute_on
 from p2pfl.course.runs.over_seeds import SeedMean, on_test_rows
 from p2pfl.course.simulation.api import note_default_data, now_or_awaited
 from p2pfl.course.simulation.arguments import (
@@ -25,7 +26,6 @@ from p2pfl.course.simulation.arguments import (
     model_name,
     names_data,
     refuse_script,
-    setup_from,
     without_numpy,
 )
 from p2pfl.course.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
@@ -41,6 +41,7 @@ from p2pfl.sim.report import Round
 from p2pfl.tables.results.method_result import data_frame
 
 if TYPE_CHECKING:
+    import torch
     from matplotlib.axes import Axes
     from pandas import DataFrame
 
@@ -60,6 +61,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     rounds: int | None = None,
     folder: str | Path | None = None,
     workers: int = 0,
+    device: str | torch.device = "cpu",
 ) -> Sweep:
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
@@ -70,6 +72,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     ConfigError if a label's finished runs had other settings, data or code.
     `workers`: the most runs at a time; 0: one for each CPU. Runs in workers change no variables of your program. With
     1, all runs are made in your process, with its number of threads.
+    `device`: as for `simulate`. The workers share it, as far as its free memory allows.
 
     A label may be a text, a number or a tuple. A run that diverges counts as NaN. Any other error ends the sweep; it
     has a note with the label, and the `Sweep` of the runs before it as `error.finished`.
@@ -105,6 +108,9 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
     context.run(note_default_data, *(configs[label][0] for label in unnamed))
     planned = [(label, config) for label, by_seed in configs.items() for config in by_seed]
+    device = str(device)
+    for by_seed in configs.values():
+        context.run(compute_on, device, by_seed[0])  # It refuses a device before the first run.
     most_rounds = max(config.course.rounds for _, config in planned)
     runs: list[SweepRun] = []
 
@@ -117,8 +123,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
         outcomes: dict[Any, dict[int, Outcome]] = {}
         with ExitStack() as ending:
             records = {} if folder is None else _records(Path(folder), contenders, alike, ending, notes)
-            prepare = partial(setup_from, model=model, data=data)
-            runs.extend(SweepRun(label, config, prepare, records.get(label)) for label, config in planned)
+            runs.extend(SweepRun(label, config, model, data, device, records.get(label)) for label, config in planned)
             ending.callback(_show, "")
             usable = ending.enter_context(usable_workers(runs, workers))
             pool = ending.enter_context(closing(RunPool(runs, usable, notes, ended)))

@@ -19,6 +19,7 @@ from urllib.parse import quote
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
+from p2pfl.compute.job import Compute
 from p2pfl.course.build import Setup
 from p2pfl.course.config import Config, default_tables, to_mapping
 from p2pfl.course.identity import completed, flat_settings
@@ -112,12 +113,16 @@ def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
 
 
 def run_and_store(
-    record: Record, setup: Setup, simulate: Callable[..., Outcome], ended: Callable[[Round], None]
+    record: Record,
+    setup: Setup,
+    simulate: Callable[..., Outcome],
+    ended: Callable[[Round], None],
+    compute: Compute | None,
 ) -> Outcome:
     """Simulate a run in its folder. It counts only after `note_finished`."""
     config, path = setup.config, _path(record, setup)
     with RunFolder(path.parent, to_mapping(config), path.name) as folder:
-        outcome = recorded_run(folder, setup, simulate, ended, time.perf_counter())
+        outcome = recorded_run(folder, setup, simulate, ended, time.perf_counter(), compute)
     if _counts(outcome):
         _store(outcome, path / _OUTCOME)
     return outcome

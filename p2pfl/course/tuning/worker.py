@@ -17,6 +17,7 @@ import msgspec
 
 from p2pfl.compute.daemons import spawning
 from p2pfl.course.build import Setup, prepare
+from p2pfl.course.compute_options import compute_on, device_usage
 from p2pfl.course.config import from_mapping
 from p2pfl.course.progress.round_counts import only_counts_round
 from p2pfl.course.references import seal_code
@@ -33,6 +34,8 @@ from p2pfl.system.forks import keep_from_children
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkContext, SpawnContext
+
+    from p2pfl.compute.job import Compute
 
 __all__ = [
     "Answer",
@@ -53,6 +56,8 @@ class TrialJob(msgspec.Struct):
     folder: str
     rounds: int  # the last round of this step
     every: int  # rounds between two checkpoints; 0: no checkpoints
+    device: str = "cpu"
+    sharers: int = 1  # the processes that share the device
 
 
 class TrialDone(msgspec.Struct, tag=True):
@@ -90,14 +95,20 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
             return [Round(**row) for row in folder.earlier]
         setup = prepare(from_mapping(task.course))
         step = partial(simulate, start=start, saved=lambda reached: reached.save(path), until=task.rounds)
-        outcome = recorded_run(folder, setup, step, ended, started)
+        compute = compute_on(task.device, setup.config, task.sharers)
+        outcome = recorded_run(folder, setup, step, ended, started, compute)
     if outcome.divergence:  # its metrics may be those of a model from before that
         raise CourseError(outcome.divergence)
     return outcome.rounds
 
 
 def recorded_run(
-    folder: RunFolder, setup: Setup, run: Callable[..., Outcome], ended: Callable[[Round], None], started: float
+    folder: RunFolder,
+    setup: Setup,
+    run: Callable[..., Outcome],
+    ended: Callable[[Round], None],
+    started: float,
+    compute: Compute | None,
 ) -> Outcome:
     """Call `run` as `simulate`, and write its rounds, events and results. `started`: by `time.perf_counter`."""
 
@@ -109,14 +120,15 @@ def recorded_run(
         if not only_counts_round(event, has_metrics=setup.kind.measures_rounds):
             folder.log(f"{seconds:.6f} seat {seat}: {event}")
 
-    outcome = run(setup, ended=tell, told=log)
+    outcome = run(setup, compute=compute, ended=tell, told=log)
     outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
     if outcome.reason:
         if len(outcome.params):  # roles of one's own may have no model
             folder.model(setup.layout, outcome.params.numpy())
         for note in store_own_models(folder, setup, outcome):
             folder.log(note)
-        folder.report(report_entries(setup, outcome, time.perf_counter() - started))
+        seconds = time.perf_counter() - started
+        folder.report(report_entries(setup, outcome, seconds) | device_usage(compute, seconds))
     return outcome
 
 

@@ -123,10 +123,12 @@ class Soundness:
                 self._warn_if_idle(job)
                 continue
             self._has_stepped = True
-            is_finite = await offload(job.params.numel(), job.model.is_sound, result.params)
+            has_stayed = not result.params.is_cpu  # It is then finite, and has changed; see `staying_rows`.
+            is_finite = has_stayed or await offload(job.params.numel(), job.model.is_sound, result.params)
             self.watch.count(seat, job.round, is_finite=is_finite)
             if is_finite:
                 self._offer(seat, job, result.loss)
+            if is_finite and not has_stayed:
                 await self._warn_if_unchanged(seat, job, result)
 
     def _warn_if_idle(self, job: FitJob) -> None:

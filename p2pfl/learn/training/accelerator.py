@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import threading
 import time
 import traceback
@@ -30,32 +31,34 @@ log = logging.getLogger("p2pfl.compute")
 
 _TYPES = ("cuda", "xpu", "mps")
 _SHARE = 0.5  # of the free memory: examples that need more stay in host memory
+_CONTEXT_BYTES = 2**29  # that CUDA's driver and libraries take in each process, besides its tensors; an estimate
+_SPARED = 0.5  # of a process's memory: up to here, results may stay; the rest is for trainings that are yet to come
 _DIVIDED = 0.9  # of a device's memory is divided among its workers; the driver needs some for each process
 _reported: MutableMapping[nn.Module, set[tuple[str, str]]] = WeakIdKeyDictionary()  # see `Cause.report`
 
 
-def parse_device(name: str) -> torch.device:
+def parse_device(name: str, field: str = "--compute.device") -> torch.device:
     """The device with this name, on any host. Raises ConfigError for an unknown name."""
     try:
         return torch.device(name)
     except RuntimeError as error:
-        raise ConfigError(f"--compute.device is {name!r}; it must be auto, cpu, cuda, cuda:1, xpu or mps") from error
+        raise ConfigError(f"{field} is {name!r}; it must be auto, cpu, cuda, cuda:1, xpu or mps") from error
 
 
-def devices_of(name: str) -> list[torch.device]:
-    """The accelerators that `--compute.device` names: all of a type, unless the name has a number.
+def devices_of(name: str, field: str = "--compute.device") -> list[torch.device]:
+    """The accelerators that the option `field` names: all of a type, unless the name has a number.
 
     There are none for `cpu`, and for `auto` on a host without one. Raises ConfigError for an unknown name, and for a
     device that this host does not have.
     """
-    device = parse_device(next(filter(_count, _TYPES), "cpu") if name == "auto" else name)
+    device = parse_device(next(filter(_count, _TYPES), "cpu") if name == "auto" else name, field)
     if device.type == "cpu":
         return []
     found = [torch.device(device.type, at) for at in range(_count(device.type)) if device.index in (None, at)]
     if not found:
         present = [f"{kind}:{at}" for kind in _TYPES for at in range(_count(kind))]
         has = f"torch finds only {', '.join(present)} here" if present else "torch finds no accelerator here"
-        raise ConfigError(f"--compute.device is {name}, but {has}; set it to {present[0] if present else 'cpu'}")
+        raise ConfigError(f"{field} is {name}, but {has}; set it to {present[0] if present else 'cpu'}")
     return found
 
 
@@ -144,10 +147,36 @@ class Accelerator:
         """The use of the device so far; None before the end of its first job."""
         if not self._busy_seconds:
             return None
-        counted, memory = getattr(self._backend, "max_memory_allocated", None), self._memory()
-        peak = None if counted is None else int(counted(self.device))
+        memory = self._memory()
         total, parts = None if memory is None else memory[1], max(self._pieces.values(), default=1)
-        return DeviceUsage(str(self.device), self.name, self._busy_seconds, peak, total, parts)
+        return DeviceUsage(str(self.device), self.name, self._busy_seconds, self._peak_bytes, total, parts)
+
+    @property
+    def _peak_bytes(self) -> int | None:
+        counted = getattr(self._backend, "max_memory_allocated", None)
+        return None if counted is None else int(counted(self.device))
+
+    def can_spare(self, size: int) -> bool:
+        """Whether so many bytes may stay on the device, and still leave the trainings all that they need."""
+        if (memory := self._memory()) is None:
+            return False
+        free, share = memory
+        return max(share - free, self._peak_bytes or 0) + size <= _SPARED * share
+
+    def divided(self, most: int) -> tuple[int, int]:
+        """Divide the free memory among at most so many new processes, which need as much as this one has needed.
+
+        Returns their number, and the `workers` by which the `Accelerator` of each stays within its part.
+        """
+        self.tidy()
+        if (memory := self._memory()) is None:
+            return 0, 1
+        free, total = memory
+        needed = (self._peak_bytes or 0) / _SPARED + _CONTEXT_BYTES
+        count = min(most, math.ceil(free / needed) - 1)
+        if count < 1:
+            return 0, 1
+        return count, math.ceil(total / (free / count - _CONTEXT_BYTES))
 
     @contextmanager
     def busy(self) -> Iterator[None]:

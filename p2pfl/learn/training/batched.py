@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 
@@ -26,7 +26,7 @@ from p2pfl.learn.training.batched_images import Back, Convolution, Scratch
 from p2pfl.learn.training.batched_loss import Objective, Targets, objective_of
 from p2pfl.learn.training.batches import GATHER, Work, orders
 from p2pfl.learn.training.linear_chain import Dense, LinearChain
-from p2pfl.learn.training.placement import fit_cohort_there
+from p2pfl.learn.training.placement import fit_cohort_there, staying_rows
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
@@ -127,19 +127,24 @@ def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
         store.write([part.start for part in parts if part.start is not None], starts)
     totals, examples = losses.sum(1), plan.counts.sum(0) * spec.repeat
     steps = [each * spec.repeat for each in plan.steps]
-    return lambda: cohort_results(fits, weights, starts, (totals.cpu().double() / examples).tolist(), steps)
+    return cohort_results(fits, weights, starts, lambda: (totals.cpu().double() / examples).tolist(), steps)
 
 
 def cohort_results(
-    fits: Sequence[Fit], weights: Tensor, starts: Tensor | None, losses: Sequence[float], steps: Sequence[int]
-) -> list[FitResult]:
-    """The results in host memory. `starts`: the points that the weights were pulled towards, if there are any."""
+    fits: Sequence[Fit], weights: Tensor, starts: Tensor | None, losses: Callable[[], list[float]], steps: Sequence[int]
+) -> Fetch:
+    """The way to the results. `starts`: the points that the weights were pulled towards, if there are any."""
     numel = fits[0].model.layout.numel
-    memories = _host_rows(starts, numel) if starts is not None and fits[0].spec.follow else [None] * len(fits)
-    return [
-        FitResult(row, len(fit.shard), loss, count, None if fit.memory is None else memory)
-        for row, fit, loss, count, memory in zip(_host_rows(weights, numel), fits, losses, steps, memories, strict=True)
-    ]
+    rows = staying_rows(fits, weights) or partial(_host_rows, weights, numel)
+
+    def fetch() -> list[FitResult]:
+        memories = _host_rows(starts, numel) if starts is not None and fits[0].spec.follow else [None] * len(fits)
+        return [
+            FitResult(row, len(fit.shard), loss, count, None if fit.memory is None else memory)
+            for row, fit, loss, count, memory in zip(rows(), fits, losses(), steps, memories, strict=True)
+        ]
+
+    return fetch
 
 
 def _host_rows(matrix: Tensor, length: int) -> list[Tensor]:

@@ -78,4 +78,4 @@ def _train(fits: Sequence[Fit]) -> Fetch:
             if spec.follow and len(sizes) % spec.repeat == 0:
                 starts.lerp_(weights, spec.follow)
     table, steps = torch.stack(losses, 1), [len(sizes)] * len(fits)  # a row of losses for each client
-    return lambda: cohort_results(fits, weights, starts, [mean_loss(row.unbind(), sizes) for row in table.cpu()], steps)
+    return cohort_results(fits, weights, starts, lambda: [mean_loss(row.unbind(), sizes) for row in table.cpu()], steps)

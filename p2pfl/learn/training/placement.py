@@ -1,6 +1,7 @@
 """Trains clients on an accelerator: their vectors, models and examples go there, and the results come back.
 
-Vectors are float32 in host memory before and after a training, so nothing else depends on the device.
+Vectors are float32 in host memory before and after a training, so nothing else depends on the device. The exception is
+a result that a simulation only adds up; see `staying_rows`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from p2pfl.learn.training.transfers import deferred, upload
 from p2pfl.learn.training.user_function import takes_arrays
 from p2pfl.modules.mover import copy_into, to_host
 
-__all__ = ["evaluate_there", "fit_cohort_there", "fit_there"]
+__all__ = ["evaluate_there", "fit_cohort_there", "fit_there", "staying_rows"]
 
 _EVALUATED = 512  # examples in a batch
 _MAX_CLIENTS = 1024  # in a group: with several groups, the host prepares one while the device trains another
@@ -120,12 +121,44 @@ def fit_there(train: Callable[[Fit], FitResult], work: Fit) -> FitResult:
 
 
 def _attempt(train: Callable[[Fit], FitResult], work: Fit, accelerator: Accelerator, pieces: int) -> FitResult:
-    """One try at a training. The vectors of the result are in host memory."""
+    """One try at a training. The vectors of the result are in host memory, unless the model may stay."""
     there = _placed_alone(work, accelerator)
     found = train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces))
-    params = found.params if found.params.device.type == "cpu" else copy_into(work.room(), found.params)
+    if (staying := staying_rows([there], found.params.unsqueeze(0))) is not None:
+        (params,) = staying()
+    else:
+        params = found.params if found.params.device.type == "cpu" else copy_into(work.room(), found.params)
     memory = found.memory if found.memory is None or found.memory.is_cpu else to_host([found.memory])[0]
     return replace(found, params=params, memory=memory)
+
+
+def staying_rows(fits: Sequence[Fit], weights: Tensor) -> Callable[[], list[Tensor]] | None:
+    """Begin to examine the trained models in the rows of `weights`. None: all must go to host memory.
+
+    The result waits for the device once, and gives the models. One stays only if it is finite and has changed, so
+    nobody has to ask the device again. Any other goes to host memory, where it is examined as usual.
+    """
+    first, accelerator = fits[0], fits[0].accelerator
+    if accelerator is None or weights.is_cpu:
+        return None
+    if not any(fit.may_stay for fit in fits) or not accelerator.can_spare(weights.nbytes):
+        return None
+    layout, start = first.model.layout, first.params
+    models = weights[:, : layout.numel]
+    if first.place is not None:  # The next training computes in that memory.
+        models = models.clone()
+    if start.is_cpu:
+        start = accelerator.params(start, first.round)
+    trainable = layout.trainable_numel
+    has_changed = (models[:, :trainable] != start[:trainable]).any(1)
+    is_sound = models.sum(1).isfinite() & has_changed  # NaN and infinity stay visible in a sum.
+    rows = models.unbind(0)
+
+    def fetch() -> list[Tensor]:
+        examined = zip(fits, rows, is_sound.tolist(), strict=True)
+        return [row if sound and fit.may_stay else to_host([row])[0] for fit, row, sound in examined]
+
+    return fetch
 
 
 def evaluate_there(

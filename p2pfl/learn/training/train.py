@@ -73,7 +73,7 @@ class FitResult:
 
 
 Fetch = Callable[[], list[FitResult]]
-"""Waits for trainings that a device was given, and returns their results in host memory."""
+"""Waits for trainings that a device was given, and returns their results."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -99,6 +99,7 @@ class Fit:
     private: PrivateSteps | None = None  # trains by DP-SGD. Batches and noise then do not follow from `seed`
     by_step_length: bool = False  # whether the algorithm calculates with the learning rate and the number of steps
     state: bytes = b""  # that `train.function` has kept for this client; see client_state.py
+    may_stay: bool = False  # whether the trained model may stay on the accelerator; see `placement.staying_rows`
 
     @property
     def device(self) -> torch.device:

@@ -55,6 +55,7 @@ class Outbox:
     def __init__(self, learner: Learner, strategy: Strategy, durable: RoundStore) -> None:
         self.local = strategy.local()
         self._learner = learner
+        self._round_learner = learner  # only for updates, and not for personal models
         self._strategy = strategy
         self._summed = SummedState(strategy, self.local)
         self._training_seconds = math.inf  # of the last training, in real time
@@ -74,6 +75,13 @@ class Outbox:
         """Restore a state."""
         self._summed.resume(self._learner.client_state.resume(state))
 
+    def let_updates_stay(self) -> None:
+        """Leave the updates on the accelerator, if this client does nothing with them. Only for a simulation."""
+        up = self._strategy.up
+        is_sent_whole = up is self._learner.parts and not up.halved
+        if is_sent_whole and self._owed is None and hasattr(self.local.train, "sends_as_trained"):
+            self._round_learner = replace(self._learner, may_stay=True)
+
     async def update(
         self,
         node: Node,
@@ -92,7 +100,7 @@ class Outbox:
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
         if steering is None:
-            train = partial(self._train, self._learner, round, received, counted, salt)
+            train = partial(self._train, self._round_learner, round, received, counted, salt)
         else:
             train = partial(self._train_script, steering, round, received, counted, salt)
         if self._owed is None:
@@ -183,8 +191,10 @@ class Outbox:
         began = time.monotonic()
         trained = await self.local.train(replace(learner, salt=salt) if salt else learner, received, round)
         self._training_seconds = time.monotonic() - began
+        up = self._strategy.up
+        convert = up.stand_in if learner.may_stay and not trained.vector.is_cpu else up.tensors
         with _own_numbers():
-            sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
+            sent = await offload(up.numel, convert, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))
 
     def _packed(self, params: Tensors) -> RoleState:

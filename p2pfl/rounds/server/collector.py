@@ -20,6 +20,7 @@ from p2pfl.node.seats import seat_of
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.payload import vector_behind
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.system.offload import HUGE, offload, on_thread_if
@@ -125,6 +126,9 @@ class UpdateCollector:
 
     async def _read(self, seat: int, update: Update) -> tuple[Tensor, str]:
         """The vector of an update, and its hash if rounds are certified."""
+        is_only_added = isinstance(self.reducer, WeightedMean) and self._diagnosis is None and not self._clients.certify
+        if is_only_added and (on_device := vector_behind(update.params)) is not None:
+            return on_device, ""  # Only finite ones stay there.
         strategy = self._clients.strategy
         up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
         vector = await offload(up.numel, up.vector, update.params)

@@ -38,6 +38,7 @@ from p2pfl.wire.tensor import Tensors
 __all__ = [
     "Accumulates", "Averaging", "PersistentOptimizerTraining", "PersonalModelTraining", "Seatwise", "SingleUpdate",
     "Strategy", "Trained", "Training", "WrappedAveraging", "WrappedTraining", "averaging", "mean_of", "rescale",
+    "sends_as_trained",
 ]  # fmt: skip
 
 _Ask = Callable[[Request[Any]], Awaitable[dict[int, Any]]]
@@ -235,6 +236,15 @@ def mean_of(updates: Iterable[SingleUpdate]) -> Tensor:
     return value
 
 
+def sends_as_trained[MethodT: Callable[..., Any]](train: MethodT) -> MethodT:
+    """Mark a `train` whose update is the result of `learner.fit`, which it neither reads nor keeps.
+
+    The mark is on the method, so a half that overrides or wraps it has none. See `Outbox.let_updates_stay`.
+    """
+    vars(train)["sends_as_trained"] = True
+    return train
+
+
 class Training(Remembering):
     """The client's half of federated averaging: it trains the received model.
 
@@ -244,6 +254,7 @@ class Training(Remembering):
     stateful = False
     """Whether it remembers something between rounds. A simulation must then keep its client in memory."""
 
+    @sends_as_trained
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         """Make the update of a round (from 0). Raises ComputeError."""
         found = await learner.fit(received, round)

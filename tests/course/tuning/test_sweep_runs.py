@@ -128,14 +128,14 @@ def test_a_sweep_can_be_awaited_and_shows_its_progress(forked, capsys, monkeypat
     assert "1 of 3 runs are done; round 2 of 2" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("obstacle", ["short runs", "memory", "device", "polars"])
+@pytest.mark.parametrize("obstacle", ["short runs", "memory", "slow start", "polars"])
 def test_a_sweep_stays_in_its_process(obstacle, forked, monkeypatch):
     algorithms = ["fedavg"]
     if obstacle == "short runs":
         monkeypatch.setattr(sweep_runs, "_LONG_SECONDS", 100)
     elif obstacle == "memory":
         monkeypatch.setattr(sweep_runs, "peak_ram_bytes", lambda: 2 * capacity.ram_bytes())
-    elif obstacle == "device":
+    elif obstacle == "slow start":  # A host with a device needs new interpreters.
         monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     else:
         algorithms = {"own": {"train.function": lambda params: (params + pl.Series([1]).sum(), 1, 0.5)}}

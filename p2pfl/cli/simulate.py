@@ -337,7 +337,7 @@ def _live(options: SimulateOptions, display: Display) -> Iterator[LiveSimulation
 
 
 def _keep_inputs(folder: RunFolder, setup: Setup) -> None:
-    from p2pfl.course.trained_models.trained_model import inputs_of  # noqa: PLC0415 - loads torch
+    from p2pfl.course.trained_models.data_description import inputs_of  # noqa: PLC0415 - loads torch
 
     parts = inputs_of(setup)
     first = next(iter(parts))

@@ -27,7 +27,8 @@ from p2pfl.data.shift import Shift
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.gradients import put_hooks, take_hooks
-from p2pfl.learn.model import Model, trial_batches
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import trial_batches
 from p2pfl.learn.params import attach
 from p2pfl.learn.prototypes import PulledTask, SentPull
 from p2pfl.learn.specs import TrainSpec

@@ -112,7 +112,7 @@ def check_without_data(config: Config[Any]) -> None:
     if kind.trains:
         _check_seats(config, seats)
     if kind.shares_model:
-        from p2pfl.learn.model import check_names  # noqa: PLC0415 - loads torch
+        from p2pfl.learn.model_building import check_names  # noqa: PLC0415 - loads torch
         from p2pfl.learn.training.optimizers import check_optimizer  # noqa: PLC0415 - the same
 
         check_names(config.model)

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.launched import Launched
 from p2pfl.host.token_file import MonitorOptions
@@ -29,7 +29,6 @@ from p2pfl.script.backend.settings import LoopSettings, Outliers, checked_name, 
 from p2pfl.script.backend.tree_calls import TreeCall
 from p2pfl.script.blocking import BlockingRounds, LoopThread
 from p2pfl.script.loop.argument_words import advice_in_arguments
-from p2pfl.script.loop.entry import GroupEntry
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.loop.stay import GroupStay, ProcessEntry
 from p2pfl.script.places.placing import placed
@@ -503,7 +502,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
     if host is not None:
         return host.entry(options)
     options = placed(options)  # a command or a variable may name a course, so this precedes the choice
-    entry = _course_entry(options) if options.has_course else GroupEntry(options)
+    entry = _course_entry(options) if options.has_course else _peer_entry(options)
     # A group on a node of the user's own belongs to that process alone, even within a job of several ranks.
     if options.node is None and has_other_ranks():
         from p2pfl.script.ranks.entry import RankEntry, ranks_of  # noqa: PLC0415 - most members are one process
@@ -512,6 +511,12 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
         if ranks is not None:
             return RankEntry(options, ranks, entry)
     return entry
+
+
+def _peer_entry(options: GroupOptions) -> ProcessEntry[Any]:
+    from p2pfl.script.loop.entry import GroupEntry  # noqa: PLC0415 - a site with a server needs no votes
+
+    return GroupEntry(options)
 
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:

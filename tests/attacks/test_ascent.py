@@ -15,7 +15,7 @@ from p2pfl.course.build import prepare
 from p2pfl.course.config import from_mapping
 from p2pfl.course.simulation.run import simulate
 from p2pfl.data.dataset import Shard
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.server.settings import FedAvgSettings

@@ -7,7 +7,8 @@ from torch import nn
 
 from p2pfl.attacks.gradients import gradient_of, guessing, implied_gradients
 from p2pfl.data.dataset import Shard
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 from tests.attacks.victims import example, smooth

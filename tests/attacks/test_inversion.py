@@ -10,7 +10,7 @@ from p2pfl.attacks.inversion import Search, deep_leakage, invert
 from p2pfl.attacks.scores import mse, psnr
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.noise.clipping import clipped
 from p2pfl.learn.specs import ModelSpec
 from tests.attacks.victims import example, smooth

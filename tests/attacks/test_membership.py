@@ -11,7 +11,8 @@ from torch import Tensor
 from p2pfl.attacks.membership import by_loss, confidence
 from p2pfl.attacks.scores import auc
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.noise.clipping import clipped
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit

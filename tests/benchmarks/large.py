@@ -36,7 +36,7 @@ from p2pfl.errors import P2pflError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.memory import beside, empty
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.params import Entry, Layout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import FitResult

@@ -21,7 +21,8 @@ from p2pfl.compute.threads import Threads
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ComputeError
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks.flat_losses import FlatLosses
 from p2pfl.learn.training import backends

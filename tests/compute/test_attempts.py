@@ -7,7 +7,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 
 

@@ -19,7 +19,7 @@ from p2pfl.compute.job import Compute, EvaluateJob, FitJob
 from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.course.compute_options import ComputeOptions, device_usage, make_compute
 from p2pfl.errors import ComputeError, ConfigError
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks import Task
 from tests.compute.kit import blobs, check_compute

@@ -24,8 +24,8 @@ from p2pfl.course.hosting.course_text import draft_of, read_course
 from p2pfl.course.hosting.grown_model import follow_growth
 from p2pfl.course.hosting.joining.pooled_statistics import OfferData
 from p2pfl.course.model_inputs import stored_ids
+from p2pfl.course.trained_models.data_description import inputs_of
 from p2pfl.course.trained_models.run_setup import simulated_again
-from p2pfl.course.trained_models.trained_model import inputs_of
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 from p2pfl.learn.models.builtin import MatrixFactorization

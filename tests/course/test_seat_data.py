@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from p2pfl.course.build import Setup, prepare
-from p2pfl.course.building.model_notes import scaling_entries
 from p2pfl.course.building.notes import data_notes
+from p2pfl.course.building.report_entries import scaling_entries
 from p2pfl.course.building.seats import why_without_data
 from p2pfl.course.config import Config, from_mapping
 from p2pfl.course.simulation.run import simulate

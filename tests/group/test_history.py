@@ -14,9 +14,8 @@ from p2pfl.course.status.stored_group import group_status
 from p2pfl.group.status import history_file, pooled
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HISTORY, HistoryFile, HistoryReader
-from p2pfl.group.status.pooled import PooledHistory, PooledResult
+from p2pfl.group.status.pooled import HistoryIncomplete, PooledHistory, PooledResult
 from p2pfl.journal import json_lines
-from p2pfl.script.backend.recorder import HistoryIncomplete
 from tests.group.members import Hosts, consenting, until
 from tests.sweeps import full
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl import InvalidTree, PeerUnreached, Policy, PolicyError, Trouble
-from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.group.calls.outlier_news import HostSitsOut, RoundSatOut
 from p2pfl.group.calls.step_maker import StepMaker, StepRetried
 from p2pfl.group.status.counts import MeansCounted

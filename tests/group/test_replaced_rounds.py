@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.group.member.older_models import older_models_in
 from p2pfl.group.status.history_file import HistoryReader
-from p2pfl.script.backend.recorder import ResultsReplaced
+from p2pfl.script.peers.recorder import ResultsReplaced
 from p2pfl.script.stored.group_model import stored_model
 from tests.group.folders import round_of
 from tests.group.members import Hosts

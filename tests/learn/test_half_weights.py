@@ -13,7 +13,7 @@ import p2pfl
 from p2pfl.course.build import prepare
 from p2pfl.course.building.setup import Setup
 from p2pfl.course.config import from_mapping
-from p2pfl.learn.model import build_module
+from p2pfl.learn.model_building import build_module
 from p2pfl.learn.params import frozen_hash
 from p2pfl.learn.tasks.calling import parameters_of
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum

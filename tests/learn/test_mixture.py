@@ -7,7 +7,8 @@ from p2pfl.algorithms.personal.fedem import WEIGHTS, mixture
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec
 
 DATA = load_dataset(DataSpec(subsample=0.05), 0)

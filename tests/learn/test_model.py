@@ -13,7 +13,8 @@ from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.backends import fit_one
 from p2pfl.learn.training.train import Fit

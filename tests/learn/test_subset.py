@@ -7,7 +7,8 @@ from torch.nn import functional
 
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.subset import Pieces, frozen, layers_of, matching
 from p2pfl.learn.training.backends import fit_all, fit_one, tier_of

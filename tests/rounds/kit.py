@@ -24,7 +24,8 @@ from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.learn.training.backends import fit_one
 from p2pfl.learn.training.train import Fit, FitResult

@@ -25,7 +25,7 @@ from p2pfl.data.specs import is_import_path
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.live_store import LiveStore
-from p2pfl.learn.model import build_module, task_of, trial_batches
+from p2pfl.learn.model_building import build_module, task_of, trial_batches
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import with_channels
 from p2pfl.learn.seeded import seeded

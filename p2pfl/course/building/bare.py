@@ -19,7 +19,7 @@ from p2pfl.data.specs import is_import_path
 from p2pfl.learn.bare_model import BareModel, first_of
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.import_path import load_callable
-from p2pfl.learn.model import build_module
+from p2pfl.learn.model_building import build_module
 from p2pfl.learn.start import load_start
 from p2pfl.system.declarations import signature_of
 

@@ -28,7 +28,7 @@ from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.data.unused import with_notes
 from p2pfl.data.withheld import matched
 from p2pfl.errors import require
-from p2pfl.learn.model import build_module, task_of
+from p2pfl.learn.model_building import build_module, task_of
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import takes_edge_value, takes_edges, with_channels
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS

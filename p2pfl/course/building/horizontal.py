@@ -21,7 +21,8 @@ from p2pfl.data.schema import placeholder
 from p2pfl.errors import require
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.metrics import check_metrics
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.pretrained import check_tokenizer
 from p2pfl.learn.training.backends import tier_of
 from p2pfl.learn.training.train import fit

@@ -7,7 +7,6 @@ from itertools import islice
 
 from p2pfl.course.building.seats import hides_statistics
 from p2pfl.course.building.setup import Setup
-from p2pfl.course.run_files import COMMON_MODEL
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.dataset import Shard
 from p2pfl.data.described import reading_notes, summary
@@ -22,10 +21,9 @@ from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import gains_together
 from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.private import private_notes
-from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.text import joined
 
-__all__ = ["example_notes", "hash_entries", "scaling_entries", "training_notes"]
+__all__ = ["example_notes", "training_notes"]
 
 _MANY = 10  # clients; fewer gain nothing by being trained together
 _SOME = 100  # of them, whose sizes tell of all
@@ -122,28 +120,3 @@ def training_notes(setup: Setup) -> list[str]:
     return [
         "--train.tier functional would train clients together, with results that agree with those of hosts to rounding"
     ]
-
-
-def hash_entries(setup: Setup) -> dict[str, object]:
-    """For the report of a run: whether it lacks a common model, and why the hashes of its nodes differ."""
-    shape = setup.config.shape
-    is_personal = shape.has_personal_models or shape.settings.has_only_personal_models
-    is_divided = bool(setup.parts) or any(node.model for node in shape.nodes.values())
-    return _gossip_entries(setup) | ({COMMON_MODEL: False} if is_personal or is_divided else {})
-
-
-def _gossip_entries(setup: Setup) -> dict[str, object]:
-    config, settings = setup.config, setup.config.course
-    if setup.algorithm.has_own_roles and not setup.has_server and setup.topology.n > 1:
-        return {"hashes_differ": "each node ends with its own model, so the nodes' hashes may differ"}
-    if not isinstance(settings, GossipSettings) or setup.topology.n == 1:
-        return {}
-    common = setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
-    why = settings.why_models_differ(common=common)
-    return {"hashes_differ": why} if why else {}
-
-
-def scaling_entries(setup: Setup) -> dict[str, object]:
-    """The scale of standardised features, for the report of a run. New data for the model need the same scale."""
-    scaling = setup.dataset.scaling
-    return {} if scaling is None else {"standardised": scaling.by_name(setup.dataset.features)}

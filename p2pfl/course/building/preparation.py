@@ -20,7 +20,7 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import standardised
 from p2pfl.data.withheld import unlisted_values, withhold
 from p2pfl.errors import require
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.embedded import embedded_features
 from p2pfl.privacy.policy import MIN_ROWS

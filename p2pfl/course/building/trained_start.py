@@ -11,7 +11,7 @@ from p2pfl.course.building.setup import Setup
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.scaling import Scaling
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.builtin import MODELS
 
 __all__ = ["is_trained_on_raw_data"]

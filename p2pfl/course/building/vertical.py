@@ -18,7 +18,8 @@ from p2pfl.data.table_readers.vertical import check_all_made, deal_columns, read
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import TREES, trees_in_round, with_trees
 from p2pfl.learn.evaluation.metrics import check_metrics
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.topology.schedule import Schedule
 

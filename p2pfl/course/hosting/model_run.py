@@ -20,9 +20,8 @@ from p2pfl.compute.job import Compute, Job
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
 from p2pfl.course.build import Setup
-from p2pfl.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.course.building.notes import data_notes
-from p2pfl.course.building.party_tables import begun_with
+from p2pfl.course.building.report_entries import hash_entries, scaling_entries
 from p2pfl.course.building.setup import roles_of
 from p2pfl.course.compute_options import device_lines, device_usage
 from p2pfl.course.config import Config
@@ -41,7 +40,7 @@ from p2pfl.course.run_files import COMMON_MODEL
 from p2pfl.course.runs.divergence import LossHistory
 from p2pfl.course.runs.kept_models import ModelKeeper
 from p2pfl.course.runs.run_folder import RunFolder
-from p2pfl.course.trained_models.trained_model import inputs_of
+from p2pfl.course.trained_models.data_description import inputs_of
 from p2pfl.course.verdict.judge import Judge, Pooled
 from p2pfl.course.verdict.last_round import common_test_rows
 from p2pfl.course.verdict.pooling import MetricsPool
@@ -352,8 +351,12 @@ class _RoundWatch(Observer):
 
 def keep_inputs(folder: RunFolder, setup: Setup, seat: int, own: OwnExport | None = None) -> None:
     """Write data.json. A vertical party keeps its first one, because its model is bound to those means and rows."""
-    if not setup.parts or begun_with(folder.path, seat)[0] is None:
-        folder.inputs(inputs_of(setup, own))
+    if setup.parts:
+        from p2pfl.course.building.party_tables import begun_with  # noqa: PLC0415 - loads the readers of all data
+
+        if begun_with(folder.path, seat)[0] is not None:
+            return
+    folder.inputs(inputs_of(setup, own))
 
 
 def _check_layers(code: OwnCode, model: BareModel) -> None:

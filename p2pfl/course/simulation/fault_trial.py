@@ -30,7 +30,8 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.settings import CompressSpec
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.account import Account

@@ -11,9 +11,10 @@ from torch import Tensor, nn
 from p2pfl.compute.modes import default_modes
 from p2pfl.course.build import Setup
 from p2pfl.course.model_inputs import WHOLE
+from p2pfl.course.trained_models.data_description import inputs_of
 from p2pfl.course.trained_models.rated_pairs import with_pairs_by_name
 from p2pfl.course.trained_models.tokenizer_batches import with_tokenizer_padding
-from p2pfl.course.trained_models.trained_model import inputs_of, trains_in_part, with_scaling
+from p2pfl.course.trained_models.trained_model import trains_in_part, with_scaling
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
 from p2pfl.learn.tensor_kinds import carry_kinds

@@ -63,7 +63,7 @@ def _hash_entries(outcome: Outcome) -> dict[str, object]:
 
 
 def _model_entries(setup: Setup) -> dict[str, object]:
-    from p2pfl.course.building.model_notes import hash_entries, scaling_entries  # noqa: PLC0415 - loads torch
+    from p2pfl.course.building.report_entries import hash_entries, scaling_entries  # noqa: PLC0415 - loads torch
 
     return scaling_entries(setup) | hash_entries(setup)
 

@@ -14,10 +14,9 @@ from p2pfl.course.runs.summaries import Result
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.group.member.runs import home_in, places_in, program_end_in
 from p2pfl.group.member.stored_runs import StoredGroupRun
-from p2pfl.group.status.history_file import HistoryReader
+from p2pfl.group.status.history_file import GROUP_EPSILON, HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
-from p2pfl.group.status.watching import GROUP_EPSILON
 from p2pfl.host.monitoring.answers import with_exposure
 from p2pfl.host.monitoring.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
 from p2pfl.host.monitoring.status_file import GROUP_STATUS, aged, is_of_group, read_status

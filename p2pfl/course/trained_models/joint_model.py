@@ -35,7 +35,7 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.transforms import changed_columns
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 
 __all__ = ["JointModel", "is_joint", "joint_examples", "open_joined", "open_parts", "own_tests", "unmatched_notes"]
 

@@ -18,8 +18,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.compute.modes import default_modes
-from p2pfl.course.build import Setup
-from p2pfl.course.building.seats import build_topology, hides_statistics, training_seats, trains_in_part
+from p2pfl.course.building.seats import build_topology, training_seats, trains_in_part
 from p2pfl.course.building.variants import suitable_metrics
 from p2pfl.course.catalogue import ALGORITHMS
 from p2pfl.course.config import Config, config_of, seat_tables, stored_course
@@ -27,32 +26,37 @@ from p2pfl.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.course.permission import refuse_code_from_elsewhere
 from p2pfl.course.run_files import MODEL, SEATS
 from p2pfl.course.runs.run_folder import read_mark
+from p2pfl.course.trained_models.data_description import has_numbers, inputs_of
 from p2pfl.course.trained_models.rated_pairs import PairsByName
 from p2pfl.course.trained_models.run_setup import prepared_again
 from p2pfl.course.trained_models.table_run import has_table_result
 from p2pfl.course.trained_models.tokenizer_batches import TokenizerBatches
-from p2pfl.data.dataset import Dataset
-from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.ids import IdKind
-from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import DataSpec, OwnExport
+from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.learn.missing_tensors import optional_tensors
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.module_copies import copy_of
 from p2pfl.learn.params import attach
 from p2pfl.learn.tasks.scores import scores_of
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.internals import internal
 from p2pfl.modules.paths import plain_keys
-from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = [
-    "TrainedModel", "inputs_of", "open_run", "scaled", "scales_of", "trains_in_part",
-    "weights_file", "with_scaling", "without_scaling",
-]  # fmt: skip
+    "TrainedModel",
+    "open_run",
+    "scaled",
+    "scales_of",
+    "trains_in_part",
+    "weights_file",
+    "with_scaling",
+    "without_scaling",
+]
 
 log = logging.getLogger("p2pfl.app")
 
@@ -91,57 +95,6 @@ class TrainedModel:
         """Convert outputs of the model to the units in which the label was read."""
         scale = self.kind.label_scale
         return outputs if scale is None else outputs * scale[1] + scale[0]
-
-
-def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
-    """What a run folder stores about the data of its model; see `read_inputs`. `whole`: with hidden statistics."""
-    if setup.parts:
-        return {str(seat): replace(_party_inputs(setup, seat), own=own or OwnExport()) for seat in setup.parts}
-    varied = () if setup.variants is None else setup.variants.seats
-    views = {WHOLE: setup.at(None), **{str(seat): setup.at(seat) for seat in varied}}
-    found = {}
-    for name, view in views.items():
-        odd = tuple(each.name for each in view.dataset.columns if "=" in each.name and each.kind != "dropped")
-        inputs = replace(_inputs(view.config, view.dataset, whole=whole), spellings=setup.record.spellings)
-        found[name] = replace(inputs, own=own or OwnExport(), columns=odd, ids=view.dataset.ids)
-    return found
-
-
-def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
-    table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
-    noise = noise_sizes(table, per_score) if seat else ()
-    return replace(_inputs(setup.config, table), noise=noise, ids=table.ids, spellings=table.record.spellings)
-
-
-def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
-    """`whole`: with the statistics that the course hides."""
-    kind = kind_of(dataset)
-    if config.data.live and not config.data.collate and kind.is_one_tensor and kind.fields[0].name == "0":
-        return ModelInputs(replace(kind, fields=(), codes=kind.fields[0].holds != "numbers"))  # new data may be arrays
-    if dataset.fills or dataset.pooled_rows:  # all sites have these statistics
-        return ModelInputs(kind, means=dict(zip(dataset.features, dataset.fills, strict=True)))
-    fills = config.data.missing == "fill"
-    means = _means(dataset) | {name: change.mean for name, change in dataset.changes.items()} if fills else {}
-    has_means = fills and (bool(means) or _has_numbers(ModelInputs(kind)))
-    if hides_statistics(config) and (dataset.standardised is not None or has_means) and not whole:
-        return ModelInputs(kind, hidden=True)
-    return ModelInputs(kind, dataset.standardised, means, changes=dict(dataset.changes))
-
-
-def _has_numbers(inputs: ModelInputs) -> bool:
-    """Whether the examples are a table with a column of numbers. Texts and categories have no means."""
-    return not all(columns_of(inputs.kind.features, inputs.columns).values())
-
-
-def _means(dataset: Dataset) -> dict[str, float]:
-    """The mean of each column of numbers, as it was before scaling."""
-    if not dataset.features:
-        return {}
-    means = dataset.x.double().mean(0).tolist()
-    for scaling in filter(None, (dataset.scaling, dataset.standardised)):
-        means = [mean * by + at for mean, at, by in zip(means, scaling.means, scaling.divisors, strict=True)]
-    numbers = {column.name for column in dataset.columns if column.kind == "number"}
-    return {name: mean for name, mean in zip(dataset.features, means, strict=True) if name in numbers}
 
 
 @default_modes()
@@ -272,7 +225,7 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
         why = "leaves out the means and deviations that scale its inputs, because the course hides them"
         return _read_again(folder, config, why, f"{_THERE}, or use the model that p2pfl export writes there")
     for name in hidden:
-        if _has_numbers(stored[name]):  # texts and categories have no means to hide
+        if has_numbers(stored[name]):  # texts and categories have no means to hide
             stored[name] = replace(stored[name], means=_HiddenMeans(folder.absolute(), config, name))
     return stored
 

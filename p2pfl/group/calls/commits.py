@@ -18,7 +18,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -42,54 +42,26 @@ from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.lineage import STAMP_BYTES, Lineage, Stamp, extended
 from p2pfl.group.calls.results import GroupState, StepResult, velocity_name
 from p2pfl.group.calls.succession import has_nan, new_result, successor, wrong_in_facts
+from p2pfl.group.calls.tree_sum import RESILIENCE, TreeSum
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.link.base import random_name
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.sums.encoding import Words, WordSource
+from p2pfl.sums.encoding import Words
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Recipe
-from p2pfl.sums.thresholds import Resilience
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
-from p2pfl.sums.vectors import Vector
-from p2pfl.system.offload import offload, on_thread_if
+from p2pfl.system.offload import offload
 
-__all__ = ["FOUNDER", "RESILIENCE", "Commits", "TreeSum", "loss_of_state", "outer_step", "stored_state"]
+__all__ = ["FOUNDER", "Commits", "loss_of_state", "stored_state"]
 
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
-RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
-_LONG = 1 << 18  # words or entries of a sum that is worked on in a thread
 _DIRECT_BYTES = 1 << 19  # at 40 Mbit/s, a leader sends them as quickly as a spread request makes two hops of 50 ms
-
-
-@dataclass(frozen=True, slots=True)
-class TreeSum:
-    """One masked sum of trees, as all of its members know it."""
-
-    call: CallId
-    session: AggregationSession
-    encoding: TreeEncoding
-    base: Vector | None
-    """The last result of this mean, if the values are encoded as differences from it."""
-
-    @property
-    def is_long(self) -> bool:
-        """Whether work on it would hold up the event loop."""
-        return max(self.encoding.words, self.encoding.layout.numel) >= _LONG
-
-    async def result(
-        self, total: WordSource, ranges: bytes, state: GroupState, note_weight: Callable[[float], None]
-    ) -> SumResult:
-        """The result that follows `state`, for the total without masks; see `TreeEncoding.result`."""
-        unpacked = self.encoding.ranges(ranges)
-        content = await on_thread_if(self.is_long, self.encoding.result, total, self.base, unpacked, note_weight)
-        velocity = await outer_step(state, self.call, content)
-        return SumResult(content, velocity)
 
 
 class SumHolder(Protocol):
@@ -413,16 +385,6 @@ class Commits:
         if certificate is None:  # a witness is not shown the signatures of the other witnesses
             return []
         return proposed.wrong_in_masked_sum(certificate, members, self.consensus.seats.__contains__)
-
-
-async def outer_step(state: GroupState, call: CallId, mean: Vector) -> Vector | None:
-    """Give a round's mean the momentum of its loop, in place. Returns the next velocity; None without a momentum."""
-    before = state.results.get(call.key)
-    momentum = None if before is None else before.momentum
-    if before is None or momentum is None:
-        return None
-    fragment = state.fragment_in(call)
-    return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version, fragment)
 
 
 def _retrieve_error(task: asyncio.Task[SumResult]) -> None:

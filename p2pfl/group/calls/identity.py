@@ -8,10 +8,10 @@ from typing import Literal
 
 import msgspec
 
-from p2pfl.errors import ImpossibleValue
+from p2pfl.errors import ImpossibleValue, InvalidTree
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS
 
-__all__ = ["MAX_NAME", "MEAN_PLACE", "NO_ROUND", "SKIP", "CallId", "Operation", "Position", "loop_key"]
+__all__ = ["MAX_NAME", "MEAN_PLACE", "NO_ROUND", "SKIP", "CallId", "Operation", "Position", "loop_key", "order_error"]
 
 Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.average", "join", "finish"]
 """`buffers` averages those of a new loop's model, and `rounds` gets the loop's common state.
@@ -142,3 +142,10 @@ class CallId:
 def loop_key(stage: int) -> str:
     """The key of the common state of the loop in this stage."""
     return f"rounds-{stage}"
+
+
+def order_error(call: object) -> InvalidTree:
+    return InvalidTree(
+        f"this site makes other calls than the others, or in another order, so this {call} could mix different "
+        "quantities; make the same calls in the same order everywhere, and give each its own name, as in name='loss'"
+    )

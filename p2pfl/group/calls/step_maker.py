@@ -28,7 +28,7 @@ from p2pfl.consensus.quorums import majority
 from p2pfl.consensus.spread_sums import spread_stage
 from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
-from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
+from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.incomplete import MissingCallers
 from p2pfl.group.calls.results import MAX_REASON, GroupState, Loop, LoopTerms, LostSum, StepResult
@@ -49,6 +49,7 @@ from p2pfl.group.calls.step_messages import (
     SumObjection,
     bytes_spec,
 )
+from p2pfl.group.calls.tree_sum import TreeSum, outer_step
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -13,10 +13,11 @@ from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal.json_lines import Lines, ends_within_a_line
 from p2pfl.system.atomic import whole_file
 
-__all__ = ["HISTORY", "HistoryFile", "HistoryReader"]
+__all__ = ["GROUP_EPSILON", "HISTORY", "HistoryFile", "HistoryReader"]
 
 log = logging.getLogger("p2pfl.events")
 HISTORY = "group.history.jsonl"
+GROUP_EPSILON = "group.epsilon"  # in the home of a run with RecordNoise
 _CURE = "stop this site, and copy that file from the folder of another one"
 
 

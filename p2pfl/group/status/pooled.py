@@ -4,13 +4,25 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import NotRequired, TypedDict
 
 import msgspec
 
 from p2pfl.group.calls.lineage import Stamp
+from p2pfl.node.events import Trouble
+from p2pfl.text import plain
 
-__all__ = ["MEAN", "MOST_BYTES", "MissedMeans", "PooledHistory", "PooledNumber", "PooledResult", "shown_name"]
+__all__ = [
+    "MEAN",
+    "MOST_BYTES",
+    "HistoryIncomplete",
+    "MissedMeans",
+    "PooledHistory",
+    "PooledNumber",
+    "PooledResult",
+    "shown_name",
+]
 
 MEAN = "round.average"
 """The name of a round's mean in the history. Its value is the number of members in it."""
@@ -184,3 +196,13 @@ def _extremes(results: list[PooledResult], room: float) -> set[int]:
             break
         steps |= new
     return steps
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryIncomplete(Trouble):
+    """The history of the run lacks some numbers."""
+
+    reason: str
+
+    def __str__(self) -> str:
+        return f"WARNING: the history of this run is incomplete: {plain(self.reason)}"

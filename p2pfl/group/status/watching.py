@@ -17,9 +17,7 @@ from p2pfl.host.monitoring.status_file import GROUP_STATUS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
 
-__all__ = ["GROUP_EPSILON", "watched"]
-
-GROUP_EPSILON = "group.epsilon"  # in the home of a run with RecordNoise
+__all__ = ["watched"]
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ import torch
 from p2pfl.course.trained_models.trained_model import TrainedModel
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.emulator import ends_of
 from p2pfl.learn.models.pretrained import LanguageModel, write_pretrained
 from p2pfl.terminal.console import writing

@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.group.member.site_rules import RowRule
-from p2pfl.group.status.watching import GROUP_EPSILON
+from p2pfl.group.status.history_file import GROUP_EPSILON
 from p2pfl.host.monitoring.status import PrivacyAnswer, PrivacyStatus
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Event, Note, Trouble

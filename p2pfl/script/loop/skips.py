@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from p2pfl.errors import InvalidTree, PolicyError, RoundsAbandoned
-from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.group.calls.history import abandoned, abandoned_as_quiet
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Note, Trouble

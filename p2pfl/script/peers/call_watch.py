@@ -6,7 +6,7 @@ import asyncio
 
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.group.calls.call import GroupCall
-from p2pfl.group.calls.departures import Grace
+from p2pfl.group.calls.grace import Grace
 from p2pfl.group.member.member import GroupMember
 from p2pfl.node.events import WaitKind
 

@@ -24,8 +24,8 @@ import msgspec
 
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall, OutlierTest
-from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.frozen import FrozenHashes
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.group.calls.history import CallSkipped, MeanPassed, abandoned
 from p2pfl.group.calls.identity import SKIP, CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.member.site_rules import given_policy
 from p2pfl.group.size_limit import check_size
 from p2pfl.host.launched import Launched, site_name

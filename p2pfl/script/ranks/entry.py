@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from p2pfl.errors import ConfigError, RankLost, UserError, require
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -12,8 +12,8 @@ from p2pfl.course.hosting.node_process.process import NodeProcess
 from p2pfl.course.hosting.options import NodeOptions
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.course.status.board import StatusBoard
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.member.quiet_log import QuietLog
-from p2pfl.group.member.site import GroupOptions
 from p2pfl.host.version_info import own_software
 from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.node import Node

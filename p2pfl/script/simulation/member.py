@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
 
 from p2pfl.errors import UserError
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes

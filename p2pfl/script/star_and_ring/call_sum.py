@@ -21,8 +21,8 @@ from p2pfl.errors import (
     RemoteProtocolError,
     RequestOutdated,
 )
-from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.step_messages import MemberKeys
+from p2pfl.group.calls.tree_sum import TreeSum
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.waits.pace import REJOIN_SECONDS, hang_up

@@ -11,7 +11,7 @@ from p2pfl.course.hosting.site_data import terms_of
 from p2pfl.course.policy.rules import SiteFacts
 from p2pfl.course.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.errors import ConfigError, PolicyError, UserError, require
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.host.launched import Launched, coordinator_name
 from p2pfl.host.own_port import announce_as_listed

@@ -14,7 +14,7 @@ from contextlib import suppress
 import numpy as np
 
 from p2pfl.errors import CourseError, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
-from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.learn.arrays import Floats
 from p2pfl.node.peer import Peer

@@ -17,8 +17,8 @@ from p2pfl.course.shape import CourseShape
 from p2pfl.crypto.identity import is_peer_id, written_id
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.member.options import GroupOptions, users_node
 from p2pfl.group.member.own_node import GroupNetwork
-from p2pfl.group.member.site import GroupOptions, users_node
 from p2pfl.group.member.site_rules import given_policy
 from p2pfl.host.access_files import ACCESS
 from p2pfl.host.launched import Launched

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 
 from p2pfl.bounds import ENDLESS
-from p2pfl.group.calls.departures import GRACE_SECONDS, Grace
+from p2pfl.group.calls.grace import GRACE_SECONDS, Grace
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.rounds.steering import Steering

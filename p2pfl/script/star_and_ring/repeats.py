@@ -11,7 +11,7 @@ from collections.abc import Callable
 import numpy as np
 
 from p2pfl.compute.array_functions import Correction
-from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.journal.state import State, dumped, parse
 from p2pfl.script.star_and_ring.messages import ScriptPlace, ScriptStage
 from p2pfl.script.star_and_ring.program import CourseProgram

@@ -13,7 +13,7 @@ from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, MissedMeans, PooledHistory, PooledResult
 from p2pfl.node.node import Node
-from p2pfl.script.backend.recorder import numbers_in
+from p2pfl.script.backend.number_names import numbers_in
 from p2pfl.script.star_and_ring.course import ScriptCourse
 from p2pfl.script.star_and_ring.messages import CallOutcome, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.script.star_and_ring.record import RunHome, digest_of

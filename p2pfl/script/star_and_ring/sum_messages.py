@@ -9,8 +9,8 @@ from p2pfl.consensus.held_sums import (
     FetchClosedSum,
     HoldAndReveal,
 )
-from p2pfl.group.calls.commits import RESILIENCE, TreeSum
 from p2pfl.group.calls.step_messages import FlatBytes, MemberKeys
+from p2pfl.group.calls.tree_sum import RESILIENCE, TreeSum
 from p2pfl.script.star_and_ring.messages import PooledCall, ScriptPlace
 from p2pfl.script.star_and_ring.record import digest_of
 from p2pfl.sums.masked.messages import (

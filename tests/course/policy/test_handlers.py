@@ -48,7 +48,7 @@ from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.group.member.archive import GroupArchive
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.diagnostics.probe import Probed

@@ -19,7 +19,7 @@ from p2pfl.course.progress import long_rounds
 from p2pfl.data.dataset import Shard
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import pulse
 from p2pfl.terminal.console import Display

@@ -22,7 +22,7 @@ from p2pfl.data.tokens import open_tokenizer
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.answers import OVERLAPS, check_language_metrics, measure_answers
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.stopping import Goal
 from tests.learn.kit import VOCABULARY, save_language_model

@@ -23,7 +23,8 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.quantized import quantize
 from p2pfl.learn.params import flatten, frozen_hash
 from p2pfl.learn.seeded import seeded

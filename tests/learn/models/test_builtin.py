@@ -6,7 +6,7 @@ import torch
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.builtin import MODELS, CharLSTM, MatrixFactorization, cnn, logistic, mlp
 from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import ModelSpec, TrainSpec

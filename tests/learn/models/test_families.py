@@ -17,7 +17,8 @@ from p2pfl.course.config import from_mapping
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.adapters import linear_layers
 from p2pfl.learn.models.packing import in_own_rows
 from p2pfl.learn.models.pretrained import LanguageModel, TextClassifier

@@ -15,7 +15,8 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.models.pretrained import LanguageModel, TextClassifier, check_tokenizer
 from p2pfl.learn.params import frozen_hash
 from p2pfl.learn.specs import ModelSpec, TrainSpec

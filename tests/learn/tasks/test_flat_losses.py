@@ -16,7 +16,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
 from p2pfl.data.dataset import Batch, Dataset
 from p2pfl.data.tokens import PADDING
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks.many import SegmentationTask, TaggingTask
 from p2pfl.learn.tasks.own import OwnTask

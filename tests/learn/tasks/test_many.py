@@ -14,7 +14,8 @@ from torch.nn import functional
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import TASK_NAMES
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.model import Model, trial_batches
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import trial_batches
 from p2pfl.learn.tasks import Task
 from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask, TaggingTask
 from p2pfl.learn.tasks.table import TASKS

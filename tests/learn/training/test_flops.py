@@ -12,7 +12,8 @@ from torch.utils.flop_counter import FlopCounterMode, _FlopCounterMode
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.training.flops import _Counter, sketched_flops, training_flops
 

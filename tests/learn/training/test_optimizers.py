@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import train

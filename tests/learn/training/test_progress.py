@@ -16,7 +16,8 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Folder
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import progress
 from p2pfl.learn.training.backends import fit_one, tier_of

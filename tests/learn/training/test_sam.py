@@ -8,7 +8,8 @@ from torch.nn import functional
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.optimizers import climb, norm

@@ -14,7 +14,8 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.backends import fit_one, tier_of

@@ -11,7 +11,7 @@ from p2pfl.data.shift import Shift
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, Tier, TrainSpec
 from p2pfl.learn.training.backends import fit_all, fit_one, tier_of
 from p2pfl.learn.training.train import Fit, fit_plainly

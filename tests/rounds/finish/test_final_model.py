@@ -9,7 +9,7 @@ import torch
 from p2pfl.cli.main import main
 from p2pfl.compute.inline import Inline
 from p2pfl.course.build import prepare
-from p2pfl.course.building.model_notes import hash_entries
+from p2pfl.course.building.report_entries import hash_entries
 from p2pfl.course.simulation.run import simulate
 from p2pfl.course.trained_models.trained_model import open_run
 from p2pfl.errors import ConfigError

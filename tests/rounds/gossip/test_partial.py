@@ -18,7 +18,7 @@ from p2pfl.algorithms.gossip.relaysgd import RELAYSGD, RelaysgdSettings
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.client_events import CaughtUp

@@ -10,7 +10,7 @@ from p2pfl.aggregators.robust import Updates, robust
 from p2pfl.aggregators.rules import STREAMS, rules_where
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.learn.compression.settings import UpSpec
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange
 from p2pfl.rounds.streaming.combination import combined

@@ -19,7 +19,7 @@ from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.errors import RoundsAbandoned
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.grace import GRACE_SECONDS
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
-from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.model import Model
+from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.sim.faults.tracer import Tracer, traces
 from p2pfl.sim.loop import run_virtual

@@ -14,7 +14,7 @@ from p2pfl.course.build import prepare
 from p2pfl.course.hosting.joining.offers import CourseText, fetch_course
 from p2pfl.course.hosting.joining.pooled_statistics import JointPreparation, offer_data
 from p2pfl.course.hosting.options import LocalData
-from p2pfl.course.trained_models.trained_model import inputs_of
+from p2pfl.course.trained_models.data_description import inputs_of
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
 from p2pfl.journal.journal import Journal

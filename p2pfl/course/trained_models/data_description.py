@@ -13,7 +13,6 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.names import columns_of
 from p2pfl.data.specs import OwnExport
-from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = ["has_numbers", "inputs_of"]
 
@@ -33,6 +32,8 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
 
 
 def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
+    from p2pfl.tables.vertical.column_noise import noise_sizes  # noqa: PLC0415 - loads the readers of all data
+
     table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
     noise = noise_sizes(table, per_score) if seat else ()
     return replace(_inputs(setup.config, table), noise=noise, ids=table.ids, spellings=table.record.spellings)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from p2pfl.group.calls.call import GroupCall
-from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.calls.tally import MeanTally
@@ -14,6 +13,9 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.absences.exchange import exchange_of
+
+if TYPE_CHECKING:  # A site with a server loads no votes.
+    from p2pfl.group.calls.commits import Commits
 
 __all__ = ["MeanMissed", "MissReason", "MissWatch", "ScriptStanding", "last_means"]
 

@@ -6,13 +6,16 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from p2pfl.consensus.host_list import HostList
 from p2pfl.group.calls.tally import tally_key
-from p2pfl.group.status.attendance import SeatedMember
 from p2pfl.node.events import Event
 from p2pfl.node.naming import known_name
 from p2pfl.text import joined, plain
+
+if TYPE_CHECKING:  # A site with a server loads no votes.
+    from p2pfl.group.status.attendance import SeatedMember
 
 __all__ = ["MeansCounted", "means_counted", "member_names"]
 

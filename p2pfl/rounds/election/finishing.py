@@ -68,6 +68,8 @@ class FindHeldSum(Request[HeldSum], reveals=Reveals.NOTHING, task="say whether a
 class HoldingTrainer(SecretTrainer, HoldingMember):
     """A peer's client. It keeps each sum that it helps to reveal, for the next leader."""
 
+    uploads_in_pieces = False  # peers have slices for large sums
+
     @FindHeldSum.handler
     async def find_held_sum(self, request: FindHeldSum, peer: Peer) -> HeldSum:
         await self.obey(peer)
@@ -87,6 +89,7 @@ class PeerMasks(MaskedAggregation):
     """The masked sums of one leader's term."""
 
     session_type = FinishableSum
+    fetches_pieces = False
 
     def __init__(
         self, secrecy: SecAggContext, consensus: ConsensusDriver, given_up: Container[str], clients: Clients

@@ -13,7 +13,7 @@ from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, RequestOutdated
 from p2pfl.formats.rounds import first_sum_bases, was_given_unnamed
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.noise.distributed import Distributed
@@ -24,7 +24,7 @@ from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, Keys
+from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, FetchUpload, Keys
 from p2pfl.rounds.secure.pledged_update import PledgedUpdate
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, script_basis
@@ -39,8 +39,9 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.sliced.messages import MaskedPiece
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
-from p2pfl.sums.vectors import chunks_hash, hash_of
+from p2pfl.sums.vectors import chunks_hash, hash_of, tensors_of
 from p2pfl.system.offload import offload, on_thread_if
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -358,3 +359,17 @@ class SecretTrainer(PledgedTrainer[Client], MaskingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
+    uploads_in_pieces = True
+
+    @FetchUpload.handler
+    async def give_piece(self, request: FetchUpload, peer: Peer) -> MaskedPiece:
+        """Give a part of the vector that `mask` has signed. However often it is asked, it shows only that vector."""
+        self._asked(peer, request.session)
+        if self._upload is None or not 0 <= request.start < request.stop <= len(self._upload):
+            raise RequestOutdated("this node does not have that piece of a masked update")
+        return MaskedPiece(tensors_of(self._upload[request.start : request.stop]))
+
+    def _free_pledge(self, rounds: int) -> None:
+        super()._free_pledge(rounds)
+        if self._pledge is not None and self._pledge.round < rounds:  # a client that was left out has revealed nothing
+            self._upload = None

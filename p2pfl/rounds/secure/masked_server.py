@@ -33,6 +33,7 @@ from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext, script_basis
+from p2pfl.rounds.secure.uploads import UploadReplies, Uploads
 from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohorts import Cohort, group_numbers
@@ -42,6 +43,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.protocols.enlisting import ListKeeper, session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
@@ -293,11 +295,22 @@ class SecureAggregation[AggregatorT: ListKeeper](Aggregation):
 
         By default it waits for all remaining clients, since each lost one burdens the others.
         """
+        await self._gather(node, round, requests, take, enough or len(requests), Replies)
+
+    async def _gather[ReplyT: Message](
+        self,
+        node: Node,
+        round: int,
+        requests: Mapping[Peer, Request[ReplyT]],
+        take: _Take[ReplyT],
+        wanted: int,
+        replies: Callable[[Node, Mapping[Peer, Request[ReplyT]], float], Replies[ReplyT]],
+    ) -> None:
+        """`_ask`, with the kind of `replies` that asks the clients other than the server's own."""
         own = next((peer for peer in requests if peer.id == node.id), None)
         others = {peer: each for peer, each in requests.items() if peer is not own}
         first = None if own is None else partial(self._ask_own, round, own, requests[own], take)
-        asking = Replies(node, others, self._clients.patience(node))
-        wanted = enough or len(requests)
+        asking = replies(node, others, self._clients.patience(node))
         await self._clients.gather(asking, node, round, lambda peer, reply, _: take(peer, reply), wanted, first)
 
     async def _enlist_sites(
@@ -462,6 +475,8 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
     """The clients mask their updates."""
 
     session_type = MaskedSum
+    fetches_pieces = True
+    """Whether large updates come in pieces. It must match the clients' `uploads_in_pieces`."""
     recipe: Recipe | None = None
     """The recipe by which other peers get the last mean, if it was added by slices."""
     _slicing: Slicing | None = None
@@ -472,6 +487,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         members = self._members(node, cohort)
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
+        state.add_uploads = self._add_uploads if self.fetches_pieces else None
         state.check_survivors = partial(self._check_survivors, aggregator, state.seats)
         self._cohorts[state] = cohort
         await self._advertise(state, request)
@@ -485,6 +501,20 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
             self._clients.welcome(node, peer, state.round)
         self.recipe = state.recipe
         return await self._collected(state, total, aggregator.masked)
+
+    async def _add_uploads(self, state: MaskedSum, requests: Mapping[Peer, Mask]) -> None:
+        """Add large updates in pieces. If one breaks off, the others are fetched again; see uploads.py."""
+        aggregator = state.aggregator
+        while True:  # each pass has fewer clients than the one before
+            uploads = Uploads(aggregator, state.node, self._clients.own)
+            replies = partial(UploadReplies, uploads)
+            await self._gather(state.node, state.round, requests, uploads.accept, len(requests), replies)
+            if uploads.is_sum_whole:
+                return
+            state.check_whole(aggregator.masked)  # before the others travel again in vain
+            aggregator.check_losses()
+            requests = {peer: each for peer, each in requests.items() if peer.id in aggregator.masked}
+            aggregator.start_over()
 
     async def _check_survivors(
         self, aggregator: Aggregator, seats: Mapping[str, int], survivors: Collection[Peer]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.protocols.exact import SignedKey
+from p2pfl.sums.sliced.messages import MaskedPiece
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Abstention", "AddMetrics", "Enlist", "EvaluateHidden", "Keys"]
+__all__ = ["Abstention", "AddMetrics", "Enlist", "EvaluateHidden", "FetchUpload", "Keys"]
 
 
 class Keys(Message, reveals=Reveals.NOTHING):
@@ -45,6 +46,14 @@ class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="fin
     """As in Train."""
     lost_sums: int = 0
     """In a script's course: the sums of this round that may have been revealed, but have no result."""
+
+
+class FetchUpload(Request[MaskedPiece], reveals=Reveals.NOTHING, task="send a masked update"):
+    """Send these words of the masked update whose hash was your answer to Mask."""
+
+    session: str
+    start: int
+    stop: int
 
 
 class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):

@@ -35,7 +35,7 @@ from p2pfl.sim.process import Process
 from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import NOBODY
 from p2pfl.sums.masked.messages import Masked, Seeds, Share
-from p2pfl.sums.sliced.messages import MaskedSlice
+from p2pfl.sums.sliced.messages import MaskedPiece, MaskedSlice
 from p2pfl.sums.vectors import hash_in, masked_hash
 from p2pfl.wire.codec import Incoming, decode, unpack
 from p2pfl.wire.packet import Packet
@@ -221,7 +221,7 @@ class History:
         sums = {Update.tag: lambda: decode(Update, content).params, Masked.tag: lambda: decode(Masked, content).words}
         if content.tag in sums and (named := hash_in(sums[content.tag]())):
             hashes: tuple[str, ...] = (named,)  # its slices follow
-        elif content.tag in (Masked.tag, MaskedSlice.tag):
+        elif content.tag in (Masked.tag, MaskedSlice.tag, MaskedPiece.tag):
             hashes = tuple(self._note_masked(buffer) for buffer in packet.buffers)
         elif content.tag == Update.tag and self.up is not None:
             hashes = (self._note(self.up.vector(decode(Update, content).params, finite=False)),)

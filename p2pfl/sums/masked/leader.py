@@ -37,6 +37,7 @@ from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import Dealt, Revealed
+from p2pfl.sums.sliced.pieces import exceeds_window
 from p2pfl.sums.sliced.recipe import Recipe, SlicePlan
 from p2pfl.sums.sliced.slicer import Addend
 from p2pfl.sums.sliced.slicing import Slicing
@@ -185,6 +186,8 @@ class MaskedSum(SumSession[Aggregator]):
     slicing: Slicing | None = None
     check_survivors: Callable[[Collection[Peer]], Awaitable[object]] | None = None
     """Is awaited if members were lost, before anything is revealed. It may raise AggregationAborted."""
+    add_uploads: Callable[[MaskedSum, Mapping[Peer, Mask]], Awaitable[None]] | None = None
+    """Asks for the masked vectors and adds them, if the members send large ones in pieces."""
     is_spoilt = False
     """Whether the sum is lost, and the aggregator's `culprits` have a part in that."""
 
@@ -292,6 +295,9 @@ class MaskedSum(SumSession[Aggregator]):
         requests = {
             peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges, self.cover, plan) for peer in asked
         }
+        if self.add_uploads is not None and exceeds_window(aggregator.size, len(roster)):
+            await self.add_uploads(self, requests)
+            return
         withdrawn: list[Peer] = []
 
         async def take(peer: Peer, masked: Masked) -> None:

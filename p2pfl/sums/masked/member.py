@@ -40,9 +40,9 @@ from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass, SeededMask, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
-from p2pfl.sums.sliced.pieces import PieceSlicer
+from p2pfl.sums.sliced.pieces import PieceSlicer, exceeds_window
 from p2pfl.sums.sliced.slicer import Slicer
-from p2pfl.sums.vectors import masked_hasher, tensors_of, words_schema
+from p2pfl.sums.vectors import by_hash, hash_in, masked_hasher, tensors_of, words_schema
 from p2pfl.system.offload import unhurried
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
@@ -228,10 +228,13 @@ class MaskingMember(SumMember[Client]):
 
     slicer: Slicer | None = None
     """Set while this member's sums are added by slices."""
+    uploads_in_pieces = False
+    """Whether its leader fetches large vectors in pieces; see `MaskedSum.add_uploads`."""
     _confirmed: Confirm | None = None  # the last request that this member has signed
     # Replies that a broken link may lose. They are kept, since making them takes a pass over the whole vector.
     _shared: tuple[Share, MeasuredShares] | None = None
     _withheld: tuple[Mask, Masked] | None = None
+    _upload: Words | None = None  # a masked vector that the leader fetches in pieces, until the sum is closed
 
     @Share.handler
     async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
@@ -275,17 +278,22 @@ class MaskingMember(SumMember[Client]):
             found = await _masked_hash(encoding, masks, binding)
             await self._give(pledge)
             signature = self._still(pledge).sign_masked(found)
-        sent = self._sent(encoding.words, found.hex())
+        sent = self._sent(encoding.words, found.hex(), len(pledge.client.roster))
         if isinstance(self.slicer, PieceSlicer) and encoding.again is not None:
             self.slicer.allow_overwriting(partial(_remade, encoding.again, masks, binding))
         masked = Masked(sent, signature)
-        if self.slicer is not None:
+        if hash_in(sent):
             self._withheld = request, masked
         return masked
 
-    def _sent(self, words: Words, digest: str) -> Tensors:
-        """The tensors that the leader gets: the masked vector, unless it is added by slices."""
-        return tensors_of(words) if self.slicer is None else self.slicer.withhold(words, digest)
+    def _sent(self, words: Words, digest: str, listed: int) -> Tensors:
+        """The tensors that the leader gets: the masked vector, or its hash if it follows in slices or pieces."""
+        if self.slicer is not None:
+            return self.slicer.withhold(words, digest)
+        if not self.uploads_in_pieces or not exceeds_window(len(words), listed):
+            return tensors_of(words)
+        self._upload = words
+        return by_hash(digest)
 
     @Confirm.handler
     async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:
@@ -313,6 +321,7 @@ class MaskingMember(SumMember[Client]):
     async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
         """Check the survivors, save that the basis is used, and only then give out the shares."""
         pledge = self._asked(peer, request.session)
+        self._upload = None  # the next model would arrive beside it
         with self._watched(peer.node, pledge.round):
             self._pledges.revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
             self._bind(pledge, pledge.client.roster.chosen(request.survivors))
@@ -324,6 +333,7 @@ class MaskingMember(SumMember[Client]):
         self._confirmed = None
         self._shared = None
         self._withheld = None
+        self._upload = None
         if self.slicer is not None and self._pledge is not None:
             self.slicer.leave(self._pledge.client.session.nonce)
         super()._leave()

@@ -11,8 +11,6 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 
-import numpy as np
-
 from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, mask_key, public_of
 from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, recover
 from p2pfl.errors import AggregationAborted
@@ -52,6 +50,7 @@ class Aggregator(ListKeeper):
         self.size = session.terms.encoding.size(size)
         """The words of a masked vector; see `shorten`."""
         self._sum: Words | None = None
+        self._filled = 0  # leading words of the sum; the others are undefined, which saves a pass that zeroes them
         self.masked: dict[str, bytes] = {}
         """The hashes of the masked vectors in the sum, by sender."""
         self.survivors: frozenset[str] = frozenset()
@@ -116,11 +115,25 @@ class Aggregator(ListKeeper):
         if not self._fits(words):
             raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
         self.announce(peer, digest, signature)
+        self.add_piece(0, words)
+
+    def add_piece(self, start: int, words: Words) -> None:
+        """Add the next words of a vector. Unless the whole vector is then announced, the sum needs `start_over`."""
+        self._expect(SessionStage.MASKED)
         if self._sum is None:
             self._sum = self.session.terms.ring.empty(self.size)
-            self._sum[:] = words
-        else:
-            np.add(self._sum, words, out=self._sum)
+        assert start <= self._filled, "each vector comes from front to back"
+        target = self._sum[start : start + len(words)]
+        filled = self._filled - start
+        target[:filled] += words[:filled]
+        target[filled:] = words[filled:]
+        self._filled = max(self._filled, start + len(words))
+
+    def start_over(self) -> None:
+        """Empty the sum. The clients may then send their vectors again."""
+        self._expect(SessionStage.MASKED)
+        self._filled = 0
+        self.masked.clear()
 
     def _fits(self, words: Words) -> bool:
         return words.shape == (self.size,) and words.dtype == self.session.terms.ring.dtype

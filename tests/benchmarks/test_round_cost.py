@@ -47,6 +47,22 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
     assert 0 < figures.held <= figures.peak + 2**20  # the kernel counts pages for each core, and sums them up late
 
 
+@pytest.mark.costly
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
+def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    def peak(sites: int, weights: int) -> float:
+        return topology_cost.measure(topology_cost.Job("star", sites, weights, 0, "float32", 1)).server_peak
+
+    weights = 10_000_000
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.star_and_ring.entry", "tests.benchmarks.topology_cost"):
+        empty = peak(3, 1000)
+        models = {sites: (peak(sites, weights) - empty) / (4 * weights) for sites in (3, 4, 12)}
+    print(models)
+    assert all(3 <= each <= 4 for each in models.values()), models
+
+
 def test_memory_is_the_median_in_models_without_that_of_a_tiny_run(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = iter(topology_cost.Figures(0.5, 1.0, *[size] * 3) for size in (1300, 9000, 1100, 100))
     monkeypatch.setattr(topology_cost, "measure", lambda job: next(runs))

@@ -18,7 +18,7 @@ from p2pfl.course.config import Config, default_tables, is_course_of, stored_cou
 from p2pfl.course.hosting.course_text import first_model, withheld_start
 from p2pfl.course.hosting.founding import Founder
 from p2pfl.course.hosting.joining.driver import OwnCode
-from p2pfl.course.hosting.joining.first_model import FirstModelServer, has_first
+from p2pfl.course.hosting.joining.first_model import FirstModelServer, ModelLayout, has_first
 from p2pfl.course.hosting.joining.offers import CourseText, stored_text
 from p2pfl.course.hosting.joining.policy_check import PolicyCheck
 from p2pfl.course.hosting.joining.resume import StoredRun, begun, concluded
@@ -40,6 +40,7 @@ from p2pfl.course.identity import completed, stored_differences
 from p2pfl.course.permission import bare_part, host_part
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.interruption import interrupted_by
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.node.node import Node
 from p2pfl.terminal.console import Display
 
@@ -138,7 +139,12 @@ class Enrolment:
         return replace(enrolled, setup=setup)
 
     def _serve_first_model(self, setup: Setup, may_have: Callable[[str], bool]) -> None:
-        self.node.add(FirstModelServer(cache(partial(first_model, setup)), may_have, True, withheld_start(setup)))
+        layout = cache(lambda: ModelLayout.of(first_model(setup)))
+
+        def first() -> FirstModel:  # cached weights would stay in memory after `Model.move_to_disk`
+            return layout().with_weights(setup.model.initial.numpy())
+
+        self.node.add(FirstModelServer(first, may_have, True, withheld_start(setup)))
 
     def _admit_newcomers(self, enrolled: Enrolled) -> None:
         """Let others join an open course through this node."""

@@ -14,6 +14,7 @@ from p2pfl.script.star_and_ring.course import ScriptCourse
 
 WEIGHTS = 250
 STAR = {"topology.family": "star"}
+MASKS = {"course.privacy": "secagg+consistency"}
 
 
 def script():
@@ -28,7 +29,7 @@ def test_a_server_warns_once_if_the_models_of_a_round_cannot_fit(monkeypatch, ca
     monkeypatch.setattr(server_memory, "ram_bytes", lambda: 4 * WEIGHTS)
     p2pfl.simulate(script, nodes=3, settings=STAR)
     (line,) = [line for line in caplog.messages if "memory" in line]
-    assert "3 updates" in line
+    assert "3 models" in line
 
 
 @pytest.mark.parametrize(
@@ -40,12 +41,15 @@ def test_a_server_warns_once_if_the_models_of_a_round_cannot_fit(monkeypatch, ca
         (STAR | {"course.name": "fedasync", "course.concurrency": 2}, 1, ["2 updates"]),
         ({"topology.family": "hierarchy"}, 1, ["2 updates", "3 updates", "3 updates"]),
         ({"topology.family": "ring"}, 1, []),
+        (STAR | MASKS, 2, ["3 models"]),
+        (STAR | MASKS, 3, []),
+        ({"topology.family": "hierarchy"} | MASKS, 2, ["2 updates", "3 models", "3 models"]),
     ],
-    ids=["star", "enough", "sampled", "asynchronous", "edges", "ring"],
+    ids=["star", "enough", "sampled", "asynchronous", "edges", "ring", "masked", "masked-enough", "masked-edges"],
 )
 def test_each_server_counts_the_updates_of_its_own_round(settings, models, warned, monkeypatch):
     monkeypatch.setattr(server_memory, "ram_bytes", lambda: models * 4 * WEIGHTS)
-    config = ScriptCourse(with_sites(chosen_tables(None, settings), 6), masked=False).config()
+    config = ScriptCourse(with_sites(chosen_tables(None, settings), 6), masked="course.privacy" in settings).config()
     model = SimpleNamespace(layout=ArrayLayout.of({"weight": (WEIGHTS,)}))
     setup = SimpleNamespace(config=config, topology=build_topology(config), model=model)
     said = []

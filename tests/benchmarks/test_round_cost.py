@@ -50,6 +50,7 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
 @pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
+@pytest.mark.timeout(900)
 def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
     def peak(sites: int, weights: int) -> float:
         return topology_cost.measure(topology_cost.Job("star", sites, weights, 0, "float32", 1)).server_peak

@@ -69,7 +69,7 @@ from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.neighbour_sums import NeighbourSite
 from p2pfl.rounds.privacy_names import HOOD, PRIVACY
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, FetchUpload
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
@@ -460,6 +460,13 @@ async def gives_slices_only_within_a_session(setup, seats, _):
         await seats[2].ask(seats[1], AwaitSlice("00", SlicePlace(1, 0, 64, is_sum=False)))
 
 
+async def gives_pieces_only_of_the_update_that_it_has_masked(setup, seats, seat):
+    await is_charged_before_it_leaves(Reveals.MASKED_UPDATE)(setup, seats, seat)
+    server = server_of(seats, seat)
+    with pytest.raises(RemoteError, match=r"does not have that piece|does not take part in this session"):
+        await server.ask(seat, FetchUpload(server.last(Enlist).session, 0, 64))
+
+
 async def gives_only_the_update_that_the_leader_has_got(setup, seats, _):
     await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seats[1])
     with pytest.raises(RemoteError, match="does not have an update of that round"):
@@ -508,6 +515,7 @@ CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
     PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
+    SecretTrainer.give_piece: gives_pieces_only_of_the_update_that_it_has_masked,
     SpreadSumMember.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
     Slicer.await_slice: gives_slices_only_within_a_session,

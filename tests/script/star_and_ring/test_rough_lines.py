@@ -27,6 +27,7 @@ COLUMNS = {  # the arguments of the Group; the tags of first weights, updates an
     "peers-in-pieces": (PEERS, {"Fetched", "MaskedPiece"}, "Fetched"),
     "peers-unmasked": (PEERS | {"masked": False}, {"Fetched", "group/plain"}, "Fetched"),
     "star": (STAR, {"Enlist", "Masked", "Finish"}, "Enlist"),
+    "star-in-pieces": (STAR, {"Enlist", "MaskedPiece", "Finish"}, "Enlist"),
     "star-unmasked": (STAR | {"masked": False}, {"Train", "Update", "Finish"}, "Train"),
     "ring": ({"topology": "ring", "masked": False}, {"FirstWeights", "Model", "MeanOfModels"}, "Pulled"),
 }
@@ -101,7 +102,7 @@ class Run:
 
 async def calm_and_rough(column, rough, folder, monkeypatch, **arguments):
     """Gives the rough run, in which no kind of message has taken 1.5 times the bytes of a calm one."""
-    if column == "peers-in-pieces":
+    if column.endswith("in-pieces"):
         monkeypatch.setattr(pieces, "IN_PIECES_FROM", WEIGHTS)
         monkeypatch.setattr(pieces, "_WORDS_UNDER_WAY", 1 << 20)
     runs = []

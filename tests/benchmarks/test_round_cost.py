@@ -60,7 +60,6 @@ def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monke
     with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.star_and_ring.entry", "tests.benchmarks.topology_cost"):
         empty = peak(3, 1000)
         models = {sites: (peak(sites, weights) - empty) / (4 * weights) for sites in (3, 4, 12)}
-    print(models)
     assert all(3 <= each <= 4 for each in models.values()), models
 
 

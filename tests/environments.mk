@@ -62,7 +62,7 @@ test-gpu: $(GPU)/installed
 	@$(GPU)/bin/python -c 'import torch; torch.ones(1, device="cuda").add(1).item()' || { \
 		echo "torch cannot compute on the GPU, so no test has run; check CUDA_VISIBLE_DEVICES, update the driver," \
 			"or install a build of torch that fits it with $(GPU)/bin/pip" >&2; exit 1; }
-	$(GPU)/bin/python -m pytest -vv -rfEs -m hardware $(TEST_OPTIONS) tests/compute/test_hardware*.py
+	$(GPU)/bin/python -m pytest -vv -rfEs -m hardware $(TEST_OPTIONS) tests/compute/test_hardware*.py tests/modules/test_mover.py
 
 has-gpu: # before a download of 3 GB
 	@nvidia-smi --list-gpus || { \

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pfl.modules.mover import to_host
 from p2pfl.modules.shards import local_part
 
 __all__ = ["LocalAverage", "frozen_followers", "frozen_twins"]
@@ -116,7 +117,7 @@ class LocalAverage:
             return []
         chosen = max(reversed(copies), key=lambda each: each.ndim > 1)
         tensors = (chosen, *twins[chosen.shape])
-        return [local_part(each).detach().flatten()[:_SAMPLED].to("cpu", copy=True) for each in tensors]
+        return to_host(local_part(each).flatten()[:_SAMPLED] for each in tensors)
 
 
 def _follows(old: Tensor, new: Tensor, start: Tensor, end: Tensor) -> bool:

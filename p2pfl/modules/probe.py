@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import unserializable_hook
 
 from p2pfl.modules.beginning import Beginning
+from p2pfl.modules.mover import is_ordinary
 from p2pfl.modules.shards import local_part
 from p2pfl.modules.trail import Sample, SampledStep, Trail
 
@@ -138,7 +139,7 @@ class TensorProbe:
         """NaN, which passes no test, for a tensor that is sparse, or has been resized or offloaded."""
         part = local_part(tensor)
         try:
-            if part.shape == self._shape and type(part) is Tensor and part.untyped_storage().nbytes():
+            if part.shape == self._shape and is_ordinary(part) and part.untyped_storage().nbytes():
                 return part[self._index].cpu().double().numpy()
         except RuntimeError:  # it has no storage
             pass

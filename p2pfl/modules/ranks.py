@@ -134,7 +134,7 @@ class Ranks:
         wholes: Mapping[KeyT, Tensor],
         dtype: torch.dtype | None = None,
     ) -> Iterator[tuple[KeyT, Tensor]]:
-        """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_part`.
+        """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_parts`.
 
         `wholes`: is read only by the speaker, whose parts may be views of it. `dtype`: theirs, if not the tensors'.
         """

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
 from p2pfl.modules.internals import call_internal, internal
+from p2pfl.modules.mover import copy_all
 from p2pfl.modules.regions import Region, incomplete, region_of, slices_of
 from p2pfl.wire.arrays import is_sharded
 
 __all__ = [
     "Region", "TensorPart", "is_sharded", "local_part", "local_shape", "region_of", "sharding_of", "slices_of",
-    "whole_of", "write_part",
+    "whole_of", "write_parts",
 ]  # fmt: skip
 
 
@@ -74,8 +75,7 @@ def sharding_of(tensor: Any) -> Callable[[Tensor], Tensor]:
     return lambda part: call_internal("torch.distributed.tensor", "DTensor", part, spec, requires_grad=False)
 
 
-def write_part(tensor: Tensor, values: Tensor) -> None:
-    """Copy values from any device into `local_part`. The tensor stays the same object, so optimizers keep it."""
-    part = local_part(tensor)
-    if part.numel() or values.numel():  # torch gives empty shards various shapes
-        part.copy_(values.detach() if values.requires_grad else values)
+def write_parts(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Copy values from any device into each `local_part`. A tensor stays the same object, so optimizers keep it."""
+    parts = ((local_part(tensor), values.detach() if values.requires_grad else values) for tensor, values in pairs)
+    copy_all(pair for pair in parts if pair[0].numel() or pair[1].numel())  # torch gives empty shards various shapes

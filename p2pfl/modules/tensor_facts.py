@@ -9,14 +9,14 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from p2pfl.modules.mover import copy_into
 from p2pfl.modules.shards import is_sharded, local_part
-from p2pfl.wire.arrays import bytes_of
 
 __all__ = ["as_left", "facts_of", "tensor_of"]
 
 
-def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
-    """The facts, which JSON can hold, and the bytes. A dense tensor on the CPU is not copied."""
+def facts_of(tensor: Tensor) -> tuple[dict[str, Any], Tensor]:
+    """The facts, which JSON can hold, and the dense tensor with the numbers. One that is dense is not copied."""
     part = local_part(tensor)
     facts: dict[str, Any] = {"is_sparse": part.is_sparse}
     if part.is_sparse:  # as the momentum of a sparse embedding is
@@ -31,7 +31,7 @@ def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
     }
     if is_sharded(tensor):
         facts["whole"] = {"shape": tensor.shape, "stride": tensor.stride(), "sharding": _sharding(tensor)}
-    return facts, bytes_of(part)
+    return facts, part
 
 
 def tensor_of(facts: dict[str, Any], raw: npt.NDArray[Any], device: object, shards: Iterable[Any]) -> Tensor:
@@ -44,7 +44,7 @@ def tensor_of(facts: dict[str, Any], raw: npt.NDArray[Any], device: object, shar
     values.numpy()[:] = raw
     part = torch.empty_strided(facts["shape"], facts["stride"], dtype=dtype, device=str(device or facts["device"]))
     if part.numel():
-        part.copy_(values.view(dtype).reshape(facts["shape"]))
+        copy_into(part, values.view(dtype).reshape(facts["shape"]))
     if facts["is_sparse"]:
         return part.to_sparse(1)
     if (whole := facts.get("whole")) is None:

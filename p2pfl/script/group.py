@@ -29,10 +29,12 @@ from p2pfl.script.backend.settings import LoopSettings, Outliers, checked_name, 
 from p2pfl.script.backend.tree_calls import TreeCall
 from p2pfl.script.blocking import BlockingRounds, LoopThread
 from p2pfl.script.loop.argument_words import advice_in_arguments
+from p2pfl.script.loop.devices import ScriptDevices
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.loop.stay import GroupStay, ProcessEntry
 from p2pfl.script.places.placing import placed
 from p2pfl.script.places.simulated import GroupThread, simulated_host
+from p2pfl.sums.trees.walk import walk
 from p2pfl.system.forks import abandon
 from p2pfl.system.main_guard import require_main_guard
 
@@ -567,7 +569,8 @@ class BlockingGroup:
         return self._call(TreeCall("sum", tree, 1, name))
 
     def _call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
-        return self._thread.run(lambda: self._group._call(asked))
+        devices = ScriptDevices(lambda: (leaf for _, leaf in walk(asked.tree)[0]))
+        return devices.between_waits(lambda: self._thread.run(lambda: self._group._call(asked)))
 
     @property
     def node(self) -> Node:

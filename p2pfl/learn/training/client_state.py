@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import require
 from p2pfl.journal.state import State
-from p2pfl.sums.trees.packing import Packer, Unpacker
+from p2pfl.sums.trees.packing import Packer, Unpacker, fetch_arrays
 from p2pfl.wire.arrays import tensor_over
 
 __all__ = ["ClientState", "packed_state", "unpacked_state"]
@@ -63,6 +63,7 @@ def packed_state(state: Mapping[Any, Any], path: str) -> bytes:
         return b""
     packer = _PlainPacker()
     tree = packer.pack(state, f"in train.function {path!r}, state")
+    fetch_arrays([packer], {})
     return msgspec.msgpack.encode((tree, {key: raw.data for key, raw in packer.arrays.items()}), enc_hook=tuple)
 
 

@@ -96,12 +96,18 @@ class UnnamedCalls:
 class ReadOnce[TreeT]:
     """Hands a copy of a tree to one call and lets go of it, so that the call can free its memory."""
 
-    def __init__(self, flat: FlatTree[TreeT]) -> None:
-        self._flat = flat
+    def __init__(self, flat: FlatTree[TreeT], again: Callable[[], FlatTree[TreeT]]) -> None:
+        """`again` reads the tree from then on."""
+        self._flat: FlatTree[TreeT] | None = flat
+        self._again = again
+
+    def peek(self) -> FlatTree[TreeT]:
+        """The copy, for a check before the call."""
+        return self._flat or self._again()
 
     def __call__(self) -> FlatTree[TreeT]:
-        flat = self._flat
-        del self._flat
+        flat = self.peek()
+        self._flat = None
         return flat
 
 
@@ -117,5 +123,5 @@ async def copy_tree[TreeT](read: Callable[[], FlatTree[TreeT]], weight: float) -
 def read_at_once[TreeT](read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
     """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
     with suppress(InvalidTree):
-        return ReadOnce(read())
+        return ReadOnce(read(), read)
     return read

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.script.checks.interface import Stops
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
-from p2pfl.system.offload import offload
+from p2pfl.system.offload import HUGE, on_thread_if
 from p2pfl.text import joined
 
 if TYPE_CHECKING:
@@ -94,7 +94,8 @@ class FrozenCheck:
         if self._checksums is None:
             return
         frozen = self._frozen()
-        changed = await offload(self._numel, self._checksums.changed, frozen)
+        is_slow = self._numel >= HUGE or not all(tensor.is_cpu for tensor in frozen.values())
+        changed = await on_thread_if(is_slow, self._checksums.changed, frozen)
         # The mean raises for one that was unfrozen. A run that has begun without a follower must still resume.
         names = [name for name in changed if not (frozen[name].requires_grad or name in self._followers)]
         if names:

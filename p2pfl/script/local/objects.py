@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import cycle
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,8 +17,9 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.journal.state import Pieces, dump
 from p2pfl.modules.same_memory import arrays_in, same_memory
 from p2pfl.modules.stateful import access_to, default_generators, has_field, is_nnx
-from p2pfl.sums.trees.packing import Packer, Unpacker
+from p2pfl.sums.trees.packing import Packer, Unpacker, fetch_arrays
 from p2pfl.sums.trees.walk import check_depth
+from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
 from p2pfl.wire.arrays import is_array, is_torch
 
@@ -76,6 +78,8 @@ class LocalObjects:
         self.waiting: dict[str, WaitingState] = {}  # by form if it trains tensors outside of the model, or else by key
         self._firsts = weakref.WeakValueDictionary(arrays_in(list(objects)))
         self._devices: list[str] = []
+        self.snapshot: dict[Hashable, Vector] = {}
+        """Their tensors that have been copied from devices in this round."""
 
     def __bool__(self) -> bool:
         return bool(self.named or self.found or (self.callbacks and self.callbacks.state_dict()))
@@ -154,7 +158,17 @@ class LocalObjects:
         facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
         if self.callbacks is not None:
             facts["callbacks"] = packer.pack(self.callbacks, "the state of the trainer's callbacks")
-        return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer), "held": self._held()})
+        facts |= {"found": self.pack_found(packer), "held": self._held()}
+        fetch_arrays([packer], self.snapshot)
+        return dump(packer.arrays, {**about, **facts})
+
+    def take_snapshot(self) -> None:
+        """Copy their tensors from the devices ahead of a save, which then copies only those that have changed."""
+        packer = Packer() if self.found is None else Packer(self.found.covers)
+        with suppress(Exception):  # the save reads them again and raises; here, that would cut off the mean
+            packer.pack(self._objects, "local")
+            self.pack_found(packer)
+            fetch_arrays([packer], self.snapshot)
 
     def _held(self) -> list[str]:
         """The paths that still have their first arrays. The script changes those in place, and may hold them too."""

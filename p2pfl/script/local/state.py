@@ -107,6 +107,11 @@ class LocalState:
         """Whether a restart would need a save, if only for the generators that shuffle the data."""
         return bool(self._objects) or (self._draws is not None and self._draws.has_drawn)
 
+    @property
+    def will_save(self) -> bool:
+        """Whether the end of the present round is saved."""
+        return self._files is not None and not self.is_round_in_vain
+
     def restore(
         self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_in_vain: bool = False
     ) -> bool:

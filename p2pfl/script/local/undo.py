@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Hashable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,7 +20,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.modules.same_memory import arrays_in, same_memory
 from p2pfl.modules.stateful import access_to, has_field, is_scheduler
 from p2pfl.script.local.objects import LocalObjects
-from p2pfl.sums.trees.packing import Packer, Unpacker
+from p2pfl.sums.trees.packing import Packer, Unpacker, fetch_arrays
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import is_torch
 
@@ -49,12 +50,13 @@ class ScheduleMark:
 
 
 class _Copy(Packer):
-    """A copy of one part in host memory. Raises ConfigError."""
+    """A copy of one part in host memory, once `_complete` has got it. Raises ConfigError."""
 
     def __init__(self, value: Any, is_elsewhere: Callable[[Any], bool]) -> None:
         super().__init__(is_elsewhere)
         self.has_floats = False  # in a tensor or an array
         self.faults = 0  # the numbers that are not finite; a mask or a best loss may have some from the start
+        self.tensor_faults: list[Any] = []  # those of each tensor, on its device
         self.packed = self.pack(value, "local")
         self.held = weakref.WeakValueDictionary(arrays_in(value))
 
@@ -68,7 +70,7 @@ class _Copy(Packer):
             from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
 
             self.has_floats = True
-            self.faults += int((~local_part(value).to_dense().isfinite()).sum())
+            self.tensor_faults.append((~local_part(value).to_dense().isfinite()).sum())
         return super()._pack(value, name)
 
     def _keep(self, raw: Vector) -> str:
@@ -134,7 +136,19 @@ class FiniteState:
         for key, part in parts.items():
             with suppress(ConfigError):  # a site with a folder is refused for that, and any other may keep it
                 copies[key] = part, _Copy(part.value, (lambda _: False) if found is None else found.covers)
+        self._complete([copy for _, copy in copies.values()])
         return copies
+
+    def _complete(self, copies: Sequence[_Copy]) -> None:
+        """Fetch the tensors and the counts of all parts together, since each fetch waits for the device."""
+        fetch_arrays(copies, self._objects.snapshot)
+        if counts := [count for copy in copies for count in copy.tensor_faults]:
+            from p2pfl.modules.mover import numbers_of  # noqa: PLC0415 - needs torch
+
+            numbers = iter(numbers_of(counts))
+            for copy in copies:
+                copy.faults += sum(islice(numbers, len(copy.tensor_faults)))
+                copy.tensor_faults.clear()
 
 
 def _load(part: _Part, last: _Copy, tensors: list[Any]) -> None:

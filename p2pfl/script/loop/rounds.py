@@ -16,6 +16,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from p2pfl.errors import SumLost, UserError
@@ -27,7 +28,7 @@ from p2pfl.node.events import Event, Note
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
-from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree
+from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree, read_at_once
 from p2pfl.script.checks.dropped_change import FrozenCheck
 from p2pfl.script.checks.local_average import LocalAverageCheck
 from p2pfl.script.checks.training import TrainingChecks
@@ -185,6 +186,10 @@ class GroupRounds[ModelT]:
 
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
+        async with self._script.taking_over():
+            return await self._advance()
+
+    async def _advance(self) -> GroupRound[ModelT] | None:
         # The round before ends only now, since the script may have changed its local state after the mean.
         if self._best is not None:
             await self._best.end_round()
@@ -222,7 +227,7 @@ class GroupRounds[ModelT]:
         is_restored = await self._script.restore(place, rounds, goes_on=round is not None, is_in_vain=is_ahead)
         if is_restored:
             # A local object may hold the model or its master weights, and may have put older ones back.
-            self._script.load(*self._global_model())
+            await self._script.load(*self._global_model())
         await self._check_restored(goes_on=round is not None)
 
     async def _check_restored(self, *, goes_on: bool) -> None:
@@ -298,7 +303,7 @@ class GroupRounds[ModelT]:
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
             self._backend = backend
             self._enter(LoopOpening())
-            form, addend = await copy_tree(self._borrowed, 1.0)
+            form, addend = await copy_tree(await self._read_ahead(self._borrowed), 1.0)
             # The first weights may leave without a mask, so the guard of DP-SGD sees the model before `open` does.
             self._noise = backend.noise
             await self._noise.adopt(self._settings.noise)
@@ -332,7 +337,7 @@ class GroupRounds[ModelT]:
             return None
         # It is loaded even if `average` has done so: the group may have gone on, or the script may have changed it.
         replayed = self._backend.replayed if isinstance(self._backend, LoopCalls) else None
-        self._load(replayed or self._backend.common)
+        await self._load(replayed or self._backend.common)
         return RoundTraining(number)
 
     async def _pause(self, deferred: int) -> RoundTraining | None:
@@ -359,7 +364,7 @@ class GroupRounds[ModelT]:
         if not self._calls.is_present(lost.number):  # the others have made it without this member
             return await self._from_global_model(lost.number)
         if lost.weights is not None:
-            self._put(lost.weights)
+            await self._put(lost.weights)
         self._calls.begin_round(lost.number, is_repeated=True)
         return RoundTraining(lost.number)
 
@@ -384,11 +389,15 @@ class GroupRounds[ModelT]:
 
     async def average(self, round: GroupRound[ModelT], weight: float) -> RoundEnd:
         """See `GroupRound.average`."""
+        async with self._script.taking_over():
+            return await self._end_training(round, weight)
+
+    async def _end_training(self, round: GroupRound[ModelT], weight: float) -> RoundEnd:
         if round is self._round:  # `_average` refuses any other
             self._script.begin_average(round.number)
         end = await self._average(round, weight)
         if end.is_bad and self.is_open and await self._script.undo_training():
-            self._script.load(*self._global_model())  # see `_restore`
+            await self._script.load(*self._global_model())  # see `_restore`
         self._script.end_average(round.number, end)
         if not end.is_deferred:
             self._emit(RoundAveraged(round.number + 1, end.is_counted))
@@ -417,14 +426,14 @@ class GroupRounds[ModelT]:
                 raise
 
         # With overlap, the script trains on while its value is added, so the call needs a copy.
-        read = self._flat if self._settings.overlap else self._borrowed
+        read = await self._read_ahead(self._flat if self._settings.overlap else self._borrowed)
         if travelling is not None:
             common = await self._arrival(number, travelling)
             if common is None:
                 # The group is still in the round before. This one sends nothing, and the model keeps its training.
                 self._enter(RoundLost(number - 1))
                 return RoundEnd(is_counted=False, is_skipped=not weight)
-            read = ReadOnce(self._load_fragment(common, travelling))  # that copy serves for the call too
+            read = ReadOnce(await self._load_fragment(read, common, travelling), self._flat)  # it serves the call too
 
         if not (self._settings.overlap and self._calls.is_overlapped(number)):
             return await self._average_now(number, read, weight, self._skips)
@@ -434,6 +443,11 @@ class GroupRounds[ModelT]:
             call = await self._calls.mean_call(read, weight, is_overlapped=True)
             self._enter(FragmentDue(number, call))
         return RoundEnd(travelling is not None and travelling.is_counted, is_skipped=not weight)
+
+    async def _read_ahead(self, read: Callable[[], FlatTree[Any]]) -> Callable[[], FlatTree[Any]]:
+        """Copy a model from its devices once, on another thread. One in host memory is read when it is needed."""
+        devices = self._script.devices
+        return await devices.run(partial(read_at_once, read)) if devices else read
 
     async def _check_unshared(self) -> None:
         """Look for a part of the training that the update lacks. Raises PolicyError and InvalidTree."""
@@ -453,10 +467,11 @@ class GroupRounds[ModelT]:
             self._enter(RoundAveraging(number))
             self._best.begin_mean(number + 1)
             self._backend.stop.raise_if_stopped()  # a further mean could replace the model before the spoilt one
-            is_bad = await skips.is_bad_update(read, weight, self._taken)
+            is_bad = await skips.is_bad_update(read.peek if isinstance(read, ReadOnce) else read, weight, self._taken)
             if is_bad:
                 weight = 0.0
-            mean = await self._backend.round_mean(read, weight)
+            async with self._script.taking_snapshot():
+                mean = await self._backend.round_mean(read, weight)
             skips.note_mean(number, mean)
             if mean.is_deferred:
                 self._enter(RoundDeferred(number))
@@ -464,27 +479,27 @@ class GroupRounds[ModelT]:
                 self._enter(RoundLost(number))  # its training is dropped, so it repeats the round from the global model
             elif mean.model is None:
                 # `_repeat` needs the trained weights, which the rest of the round may change.
-                self._enter(RoundLost(number, self._flat().content))
+                self._enter(RoundLost(number, (await self._script.devices.run(self._flat)).content))
             else:
                 self._check_model(mean.model)
         # If the loop was closed during the wait, the model belongs to the script again.
         if not isinstance(self._phase, LoopClosed):
-            self._load_after(mean)
+            await self._load_after(mean)
         is_bad = is_bad or mean.is_withdrawn
         has_mean = self._best.note_mean(number + 1, mean)
         return RoundEnd(mean.is_counted, is_bad or not weight, mean.is_deferred, is_bad, has_mean)
 
-    def _load_after(self, mean: RoundMean) -> None:
+    async def _load_after(self, mean: RoundMean) -> None:
         """Give the script its model for the rest of the round.
 
         After a lost mean, that is its own. The last global model would repeat the pooled loss of the round before, and
         a script could stop on that. But a service publishes the model that it gets, so it always gets a global one.
         """
         is_lost = mean.model is None or mean.is_lost
-        own = self._flat().content if is_lost and not self._settings.is_endless else None
-        self._load(mean.model or self._backend.common)
-        if own is not None:
-            self._put(own)
+        own = await self._script.devices.run(self._flat) if is_lost and not self._settings.is_endless else None
+        await self._load(mean.model or self._backend.common)
+        if own is not None and self.is_open:
+            await self._put(own.content)
 
     def _check_model(self, model: GlobalModel) -> None:
         with self._backend.stop.judging(self._backend.stage, model.rounds):
@@ -506,19 +521,24 @@ class GroupRounds[ModelT]:
         self._enter(RoundAveraging(number))
         return travelling.result()
 
-    def _load_fragment(self, common: StepResult, travelling: TravellingMean) -> FlatTree[Any]:
+    async def _load_fragment(
+        self, read: Callable[[], FlatTree[Any]], common: StepResult, travelling: TravellingMean
+    ) -> FlatTree[Any]:
         """Load the fragment that has arrived, and keep the training of the others. Returns a copy of the model."""
         travelling.check_rest(self._taken, common)
         self._taken = common
-        own = self._flat()
+        own = read()
         if own.layout.digest == self._backend.form.layout.digest:  # otherwise the next mean names the difference
             own.content[travelling.places] = common.content[travelling.places]
-            self._put(own.content)
+            await self._put(own.content)
         return own
 
-    def _load(self, common: GlobalModel) -> None:
+    async def _load(self, common: GlobalModel) -> None:
+        self._take(common)
+        await self._put(common.content)
+
+    def _take(self, common: GlobalModel) -> None:
         self._taken = common
-        self._put(common.content)
         self._backend.note_loaded(common)
 
     async def keep(self, round: GroupRound[ModelT]) -> None:
@@ -601,12 +621,13 @@ class GroupRounds[ModelT]:
         if has_fragments or travelling is not None:
             self._emit(Note(_FRAGMENTS_DROPPED))
         if travelling is None:
-            self._load(self._backend.common)
+            self._take(self._backend.common)
         else:
             # That mean may have reached some members, and not yet others that leave at the same line. All of them have
             # taken the model before it, so they end with that one.
             travelling.cancel()
-            self._load(self._taken)
+            self._take(self._taken)
+        self._put_last(self._taken.content)
 
     def _load_best_model(self) -> None:
         assert self._best is not None, "the loop was entered"
@@ -614,7 +635,7 @@ class GroupRounds[ModelT]:
         self._best.leave()
         if content is not None and self._loads_kept:
             self._taken = RoundStart(content, self._taken.rounds)  # the local state still is that of the last round
-            self._put(content)
+            self._put_last(content)
 
     def tell_of_dropped(self) -> None:
         """See `ScriptState.tell_of_dropped`."""
@@ -659,8 +680,11 @@ class GroupRounds[ModelT]:
     def _frozen_hashes(self) -> FrozenHashes:
         return FrozenHashes(self._model.frozen().items(), self._model.unused())
 
-    def _put(self, content: TreeBytes) -> None:
-        self._script.load(self._backend.form, content)
+    async def _put(self, content: TreeBytes) -> None:
+        await self._script.load(self._backend.form, content)
+
+    def _put_last(self, content: TreeBytes) -> None:
+        self._script.load_last(self._backend.form, content)
 
     def _global_model(self) -> tuple[FlatTree[Any], TreeBytes]:
         """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""

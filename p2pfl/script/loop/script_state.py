@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -21,11 +23,12 @@ from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalState, LoopPlace
 from p2pfl.script.local.undo import FiniteState, ScheduleMark
 from p2pfl.script.loop.change_watch import ChangeWatch
+from p2pfl.script.loop.devices import ScriptDevices, to_its_end
 from p2pfl.script.loop.skips import RoundEnd
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
-from p2pfl.system.offload import offload
+from p2pfl.system.offload import HUGE, on_thread_if
 from p2pfl.wire.arrays import is_torch
 
 if TYPE_CHECKING:
@@ -52,6 +55,10 @@ class ScriptState:
         objects.model_seeds = keras_seeds(self.model.module)
         self.local = objects
         self.needs_restoring = True
+        self.devices = ScriptDevices()
+        self._loading = threading.Lock()  # another task may close the loop while a thread loads the model
+        self._leavings = 0
+        self._has_other_ranks = ranks.size > 1
         self._notices: deque[Event] = deque()  # from other threads, too
         self._local = LocalState(objects, ranks, self._notices.append)
         self._changes = ChangeWatch(self.model)
@@ -97,10 +104,54 @@ class ScriptState:
     def check_saved(self, gate: Gate) -> None:
         self._local.check_saved(gate)
 
-    def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
-        """Give the model these numbers."""
+    @asynccontextmanager
+    async def taking_over(self) -> AsyncIterator[None]:
+        """The block for a call of the script, which may use other streams before and after it."""
+        self.devices = ScriptDevices(self._tensors)
+        await self.devices.settle()
+        try:
+            yield
+        finally:
+            await self.devices.settle()
+
+    def _tensors(self) -> list[Any]:
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+        return [*self.model.tensors(), *personal_tensors(self.local.personal())]
+
+    async def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
+        """Give the model these numbers, unless the loop is left first."""
+        leavings = self._leavings
+
+        def load() -> None:
+            with self._loading:
+                if self._leavings == leavings:
+                    self._load(form, content)
+
+        await self.devices.run(load)
+
+    def load_last(self, form: FlatTree[Any], content: TreeBytes) -> None:
+        """Give the model these numbers after `leave`. It blocks, since `break` cannot wait."""
+        self.devices.between_waits(partial(self._load, form, content))
+
+    def _load(self, form: FlatTree[Any], content: TreeBytes) -> None:
+        self._changes.look_for(form, content)
         self.model.load(form, content, self._changes.holder_of(content))
-        self._changes.note_load(form, content)
+        self._changes.note_load(form, content, has_devices=bool(self.devices))
+
+    @asynccontextmanager
+    async def taking_snapshot(self) -> AsyncIterator[None]:
+        """The block for a mean. Meanwhile the local state is copied from its devices, for the end of the round."""
+        is_needed = self._local.will_save or self._finite is not None
+        # A `state_dict` may need the other ranks, which now wait for the speaker.
+        if self._has_other_ranks or not (self.devices and is_needed):
+            yield
+            return
+        taking = asyncio.create_task(self.devices.run(self.local.take_snapshot))
+        try:
+            yield
+        finally:
+            await to_its_end(taking)  # before the load, since a local object may hold the model
 
     async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
         """See `LocalState.restore`."""
@@ -115,7 +166,7 @@ class ScriptState:
         restoring = partial(local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_in_vain=is_in_vain)
         is_restored = await self._in_thread(restoring)
         if self._is_endless:
-            self._finite = await asyncio.to_thread(FiniteState, self.local, self.model.module)
+            self._finite = await self._in_thread(partial(FiniteState, self.local, self.model.module))
         return is_restored
 
     async def end_deferral(self, rounds: int) -> None:
@@ -132,6 +183,7 @@ class ScriptState:
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
         self._changes.forget_finding()
+        self.local.snapshot = {}
         self.model.watch.begin_training()
         unsaved = (part for each in self._unsaved for part in each.parts())
         self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
@@ -148,7 +200,7 @@ class ScriptState:
         """Reload the last finite local state, after a bad update. Returns whether that has changed anything."""
         if self._finite is None:
             return False
-        return await asyncio.to_thread(self._finite.renew, self.model.tensors(), is_after_bad_update=True)
+        return await self._in_thread(partial(self._finite.renew, self.model.tensors(), is_after_bad_update=True))
 
     def end_average(self, number: int, end: RoundEnd) -> None:
         if self._round == _OpenRound(number, "averaging"):
@@ -170,7 +222,7 @@ class ScriptState:
             self._deferred = ended.number
         if not local.is_round_in_vain:
             await self._in_thread(partial(self._save, local, ended))
-        self._edit = await offload(self._changes.numel, self._changes.edit)
+        self._edit = await self._compare(self._changes.numel, self._changes.edit)
         # This follows the review, since a local object may hold the model, and put older weights back.
         if local.is_round_in_vain:
             await self._in_thread(partial(local.undo_round, self.model.tensors()))
@@ -204,6 +256,10 @@ class ScriptState:
 
     def leave(self) -> None:
         """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
+        with self._loading:
+            self._leavings += 1
+        self.devices = ScriptDevices(self._tensors)
+        self.devices.wait()
         self._changes.forget_finding()  # the script may have run since, as after an error
         if self.local.found is not None:
             self.local.found.close()
@@ -221,6 +277,7 @@ class ScriptState:
             self._local.leave(has_averaged=True)
         elif left is None and self._deferred is None:
             self._local.leave(has_averaged=False)
+        self.local.snapshot = {}
         self._tell()
 
     def tell_of_dropped(self) -> None:
@@ -231,7 +288,7 @@ class ScriptState:
 
     async def has_other_model(self, form: FlatTree[Any], content: TreeBytes) -> bool:
         """Whether the model lacks these numbers, with which its loop has ended. It says so the first time."""
-        name = await offload(form.layout.numel, self._changes.difference, form, content)
+        name = await self._compare(form.layout.numel, partial(self._changes.difference, form, content))
         if name and not self._has_told_of_score:
             self._has_told_of_score = True
             self._emit(
@@ -242,9 +299,12 @@ class ScriptState:
             )
         return bool(name)
 
+    async def _compare[ResultT](self, numel: int, work: Callable[[], ResultT]) -> ResultT:
+        return await on_thread_if(numel >= HUGE or bool(self.devices), self.devices.between_waits, work)
+
     async def _in_thread[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
         try:
-            return await asyncio.to_thread(work)
+            return await asyncio.to_thread(self.devices.between_waits, work)
         finally:
             self._tell()
 

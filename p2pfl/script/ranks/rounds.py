@@ -139,7 +139,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
             self._task.note_end()
             if self._loads_kept:
                 self._share = self._best_share or self._share
-            self._script.load(*self._share)
+            self._script.load_last(*self._share)
 
     @property
     def is_open(self) -> bool:
@@ -157,7 +157,7 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
         return self._share_rounds
 
     async def _gather(self, call: str) -> None:
-        self._tree = SplitTree(self._voice.ranks, self._model.tree)
+        self._tree = await self._script.devices.run(partial(SplitTree, self._voice.ranks, self._model.tree))
         await asyncio.to_thread(self._tree.gather, call)
 
     async def _compare(self, check: Callable[[str, Any], None], call: str) -> None:
@@ -193,9 +193,9 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
             self._given_out = common
         if wants_common:
             self._voice.last = self._share
-            self._script.load(*self._share)
+            await self._script.load(*self._share)
         elif is_put:  # after a lost mean, or with a fragment of the common state
-            self._script.load(*await self._scattered(call, self._wanted))
+            await self._script.load(*await self._scattered(call, self._wanted))
         self._wanted = None
         return result
 
@@ -221,5 +221,8 @@ class RankRounds[ModelT](GroupRounds[ModelT]):
     def _frozen_hashes(self) -> FrozenHashes:
         return self._gathered_hashes
 
-    def _put(self, content: TreeBytes) -> None:
+    async def _put(self, content: TreeBytes) -> None:
+        self._wanted = content
+
+    def _put_last(self, content: TreeBytes) -> None:
         self._wanted = content

@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree, UserError
 from p2pfl.modules.torch_metrics import is_metric_state
-from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.flat import FlatTree, read_leaves
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import bytes_of, to_torch
@@ -44,18 +44,20 @@ class SplitTree:
             self._problem = str(error)
 
     def _copy(self, tree: Any) -> None:
+        from p2pfl.modules.mover import to_host  # noqa: PLC0415 - needs torch
+
         leaves, self.form = FlatTree.form_of(tree)
         self._layout = TreeLayout(tuple(leaf.whole_spec for leaf in leaves))
+        shards = {number: leaf.shard for number, leaf in enumerate(leaves) if leaf.shard is not None}
+        parts = to_host(shard.part for shard in shards.values())
+        self._shards = {at: shards[at]._replace(part=part) for at, part in zip(shards, parts, strict=True)}
         for number, leaf in enumerate(leaves):
-            if (shard := leaf.shard) is not None:
-                self._shards[number] = shard._replace(part=shard.part.to("cpu", copy=True))
-            elif is_metric_state(leaf.spec.name):
+            if leaf.shard is None and is_metric_state(leaf.spec.name):
                 self._states[number] = to_torch(leaf.spec, leaf.raw().copy().data)
         if self._ranks.speaks:
             self._content = self._layout.blank()
-            for leaf, (_, entries) in zip(leaves, self._layout.views(self._content), strict=True):
-                if leaf.shard is None:
-                    entries.view(np.uint8)[:] = leaf.raw()
+            places = zip(leaves, self._layout.views(self._content), strict=True)
+            read_leaves((leaf, entries) for leaf, (_, entries) in places if leaf.shard is None)
 
     def gather(self, call: str) -> None:
         """Bring the shards and the states of metrics to the speaker. All ranks call it."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,14 +19,14 @@ from p2pfl.modules.torch_metrics import is_metric
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.arrays import UnfitArrayError, bytes_of, can_hold, is_sharded, is_torch, spec_of, to_torch
+from p2pfl.wire.arrays import UnfitArrayError, bytes_of, can_hold, is_sharded, is_torch, spec_of, tensor_over, to_torch
 from p2pfl.wire.memory import LARGE_BYTES, allocate
 from p2pfl.wire.tensor import TensorSpec
 
 if TYPE_CHECKING:
     from p2pfl.modules.shards import TensorPart
 
-__all__ = ["FlatTree", "TreeLeaf", "write_leaf"]
+__all__ = ["FlatTree", "TreeLeaf", "read_leaves", "write_leaves"]
 
 _SHARING_BYTES = 1 << 16  # of the shortest leaf of a result that shares a block
 _ALIGNED = 64  # bytes, as torch aligns its tensors
@@ -39,10 +39,13 @@ class TreeLeaf(NamedTuple):
     raw: Callable[[], Vector]
     """Gives its bytes."""
     like: Callable[[Vector], Any]
-    """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one."""
+    """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one.
+
+    A leaf `on_device` is made empty, so that `write_leaves` can fill all of them together.
+    """
     shard: TensorPart | None = None
-    is_on_host: bool = True
-    """Whether `raw` needs no transfer from a device."""
+    on_device: Any = None
+    """The torch tensor, if it is not in host memory."""
 
     @property
     def whole_spec(self) -> TensorSpec:
@@ -59,6 +62,7 @@ class FlatTree[TreeT]:
     _rebuild: Rebuild
     lent: tuple[Vector, ...] = ()
     """In place of `content`, the bytes of the tree's own leaves; see `borrowed`."""
+    _on_devices: frozenset[int] = frozenset()  # the numbers of the leaves that `_likes` leave empty
 
     @classmethod
     def of(cls, tree: TreeT) -> FlatTree[TreeT]:
@@ -70,7 +74,7 @@ class FlatTree[TreeT]:
     def borrowed(cls, tree: TreeT) -> FlatTree[TreeT]:
         """`of`, for a tree that does not change while it is read. A large one in host memory is not copied."""
         leaves, form = cls._whole_form(tree)
-        if form.layout.nbytes < LARGE_BYTES or not all(leaf.is_on_host for leaf in leaves):
+        if form.layout.nbytes < LARGE_BYTES or form._on_devices:
             return form._with_copies(leaves)
         return replace(form, lent=tuple(leaf.raw() for leaf in leaves))
 
@@ -84,8 +88,7 @@ class FlatTree[TreeT]:
 
     def _with_copies(self, leaves: list[TreeLeaf]) -> FlatTree[TreeT]:
         content = self.layout.blank()
-        for leaf, (_, entries) in zip(leaves, self.layout.views(content), strict=True):
-            entries.view(np.uint8)[:] = leaf.raw()
+        read_leaves(zip(leaves, (entries for _, entries in self.layout.views(content)), strict=True))
         return replace(self, content=content)
 
     @classmethod
@@ -99,7 +102,8 @@ class FlatTree[TreeT]:
         if not leaves:
             raise InvalidTree("the pytree has no tensor, array or number; pass at least one")
         layout = TreeLayout.of(tuple(leaf.spec for leaf in leaves))
-        return leaves, cls(layout, np.empty(0, np.uint8), [leaf.like for leaf in leaves], rebuild)
+        on_devices = frozenset(number for number, leaf in enumerate(leaves) if leaf.on_device is not None)
+        return leaves, cls(layout, np.empty(0, np.uint8), [leaf.like for leaf in leaves], rebuild, (), on_devices)
 
     @staticmethod
     def of_bytes(layout: TreeLayout, content: Vector) -> FlatTree[None]:
@@ -115,7 +119,7 @@ class FlatTree[TreeT]:
         likes = list(self._likes)
         for number, value in fractions:
             likes[number] = partial(_fraction, likes[number], value)
-        return replace(self, _likes=likes)
+        return replace(self, _likes=likes, _on_devices=self._on_devices - dict(fractions).keys())
 
     def rebuilt(self, content: TreeBytes) -> TreeT:
         """A new tree with these numbers, and with the containers, types and devices of the first one."""
@@ -139,7 +143,9 @@ class FlatTree[TreeT]:
 
     def assembled(self, leaves: list[Vector]) -> TreeT:
         """The second half. It is for the caller's thread, since torch and JAX have settings for each thread."""
-        tree: TreeT = self._rebuild([like(raw) for like, raw in zip(self._likes, leaves, strict=True)])
+        values = [like(raw) for like, raw in zip(self._likes, leaves, strict=True)]
+        write_leaves([(values[at], self.layout.leaves[at], leaves[at]) for at in sorted(self._on_devices)])
+        tree: TreeT = self._rebuild(values)
         return tree
 
     def rebuilt_in(self, target: Any, content: TreeBytes) -> TreeT:
@@ -148,24 +154,45 @@ class FlatTree[TreeT]:
         for name, leaf in walk(target)[0]:
             olds[name].append(leaf)
         values = []
-        for like, (spec, entries) in zip(self._likes, self.layout.views(content), strict=True):
+        writes = []
+        for number, (like, (spec, entries)) in enumerate(zip(self._likes, self.layout.views(content), strict=True)):
             old = olds[spec.name].popleft() if olds[spec.name] else None
             if is_torch(old) and _leaf(old, spec.name).spec == spec:
-                write_leaf(old, spec, entries)
+                writes.append((old, spec, entries))
+            elif number in self._on_devices:
+                old = like(entries)
+                writes.append((old, spec, entries))
             elif isinstance(old, np.ndarray) and can_hold(old, new := like(entries.view(np.uint8))):
                 old[...] = new
             else:
                 old = like(entries.view(np.uint8).copy())
             values.append(old)
+        write_leaves(writes)
         tree: TreeT = self._rebuild(values)
         return tree
 
 
-def write_leaf(tensor: Any, spec: TensorSpec, entries: Vector) -> None:
-    """Copy stored entries into a torch tensor, or into the part of it that this process has."""
-    from p2pfl.modules.shards import write_part  # noqa: PLC0415 - needs torch, which the tensor's owner has loaded
+def read_leaves(places: Iterable[tuple[TreeLeaf, Vector]]) -> None:
+    """Copy each leaf into its stored entries."""
+    pairs = []
+    for leaf, entries in places:
+        raw = entries.view(np.uint8)
+        if leaf.on_device is None:
+            raw[:] = leaf.raw()
+        elif raw.size:  # `to_torch` would refuse blank memory as that of truth values
+            pairs.append((tensor_over(raw).view(leaf.on_device.dtype).view(leaf.spec.shape), leaf.on_device.detach()))
+    if pairs:
+        from p2pfl.modules.mover import copy_all  # noqa: PLC0415 - needs torch, which the tensors' owner has loaded
 
-    write_part(tensor, to_torch(spec, entries.view(np.uint8).data))
+        copy_all(pairs)
+
+
+def write_leaves(writes: Sequence[tuple[Any, TensorSpec, Vector]]) -> None:
+    """Copy stored entries into torch tensors, or into the parts of them that this process has."""
+    if writes:
+        from p2pfl.modules.shards import write_parts  # noqa: PLC0415 - as in read_leaves
+
+        write_parts((tensor, to_torch(spec, entries.view(np.uint8).data)) for tensor, spec, entries in writes)
 
 
 def _fraction(like: Callable[[Vector], Any], value: float, raw: Vector) -> Any:
@@ -221,19 +248,19 @@ def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> Tr
 
 def _torch_leaf(tensor: Any, name: str) -> TreeLeaf:
     spec = spec_of(name, tensor)
-    device = tensor.device
-    return TreeLeaf(
-        spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device), None, device.type == "cpu"
-    )
+    if tensor.is_cpu:
+        return TreeLeaf(spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data))
+    empty = partial(sys.modules["torch"].empty, spec.shape, dtype=tensor.dtype, device=tensor.device)
+    return TreeLeaf(spec, lambda: bytes_of(tensor), lambda _: empty(), None, tensor)
 
 
 def _sharded_leaf(tensor: Any, name: str) -> TreeLeaf:
-    from p2pfl.modules.shards import TensorPart, sharding_of  # noqa: PLC0415 - as in write_leaf
+    from p2pfl.modules.shards import TensorPart, sharding_of  # noqa: PLC0415 - as in read_leaves
 
     try:
         shard = TensorPart.of(name, tensor)
     except ConfigError as error:
         raise InvalidTree(str(error)) from None
-    spec, raw, like, _, is_on_host = _torch_leaf(shard.part, name)
+    spec, raw, like, _, on_device = _torch_leaf(shard.part, name)
     sharded = sharding_of(tensor)
-    return TreeLeaf(spec, raw, lambda entries: sharded(like(entries)), shard, is_on_host)
+    return TreeLeaf(spec, raw, lambda entries: sharded(like(entries)), shard, on_device)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, MutableMapping
 from inspect import isroutine, unwrap
 from typing import Any
 
@@ -19,9 +19,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.modules.stateful import access_to, has_field
 from p2pfl.sums.trees.walk import is_jax_key, jax_node
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.arrays import is_sharded, is_torch
+from p2pfl.wire.arrays import bytes_of, is_sharded, is_torch
 
-__all__ = ["Packer", "Unpacker"]
+__all__ = ["Packer", "Unpacker", "fetch_arrays"]
 
 _LARGEST_INTEGER = 2**63 - 1  # that every reader of JSON keeps; a random generator has larger ones
 _DEEPEST = 50  # levels; only a value that contains itself has more
@@ -36,6 +36,8 @@ class Packer:
         """`is_elsewhere`: whether another part of the file has an object's state."""
         self._is_elsewhere = is_elsewhere
         self.arrays: dict[str, Vector] = {}
+        self.on_devices: dict[str, Any] = {}
+        """The tensors whose `arrays` are still missing; see `fetch_arrays`."""
         self._depth = 0
 
     def pack(self, value: Any, name: str) -> Any:
@@ -75,8 +77,8 @@ class Packer:
         if is_torch(value):
             from p2pfl.modules.tensor_facts import facts_of  # noqa: PLC0415 - needs torch
 
-            facts, raw = facts_of(value)
-            return ["tensor", self._keep(raw), facts]
+            facts, part = facts_of(value)
+            return ["tensor", self._keep_tensor(part), facts]
         if jax is not None and isinstance(value, jax.Array):
             is_key = is_jax_key(value)
             return ["jax", self.pack(np.asarray(jax.random.key_data(value) if is_key else value), name), is_key]
@@ -93,10 +95,43 @@ class Packer:
             remedy="give it state_dict and load_state_dict, or keep tensors, arrays, numbers and texts in a dict",
         )
 
+    def _keep_tensor(self, tensor: Any) -> str:
+        from p2pfl.modules.mover import is_ordinary  # noqa: PLC0415 - needs torch
+
+        if tensor.is_cpu or not is_ordinary(tensor):
+            return self._keep(bytes_of(tensor))
+        key = self._next_key()
+        self.on_devices[key] = tensor
+        return key
+
     def _keep(self, raw: Vector) -> str:
-        key = str(len(self.arrays))
+        key = self._next_key()
         self.arrays[key] = raw
         return key
+
+    def _next_key(self) -> str:
+        return str(len(self.arrays) + len(self.on_devices))
+
+
+def fetch_arrays(packers: Iterable[Packer], snapshot: dict[Hashable, Vector]) -> None:
+    """Complete the `arrays` of packers from a snapshot, which first gets all that it lacks in one transfer.
+
+    It has tensors by their types, shapes and checksums, since a `state_dict` may give new objects each time.
+    """
+    tensors = {(packer, key): tensor for packer in packers for key, tensor in packer.on_devices.items()}
+    if not tensors:
+        return
+    from p2pfl.modules.checksums import checksums_of  # noqa: PLC0415 - needs torch
+    from p2pfl.modules.mover import to_host, wait_for  # noqa: PLC0415 - needs torch
+
+    wait_for({each.device for each in tensors.values()})  # another thread may have written them, on its own stream
+    sums = checksums_of(tensors, is_ordered=True)
+    marks = {place: (each.dtype, each.shape, sums[place]) for place, each in tensors.items()}
+    missing = {mark: tensors[place] for place, mark in marks.items() if mark not in snapshot}
+    snapshot.update(zip(missing, map(bytes_of, to_host(missing.values())), strict=True))
+    for (packer, key), mark in marks.items():
+        packer.arrays[key] = snapshot[mark]
+        del packer.on_devices[key]
 
 
 def _is_kept_by_json(value: object) -> bool:

@@ -255,11 +255,11 @@ async def test_a_model_is_written_again_if_the_script_has_gone_on_since_it_had_t
     script = ScriptState(model, LoopSettings(2, 0, 32, overlap=True), SiteRanks(), print)
     script.begin_round(0)
     script.begin_average(0)
-    script.load(mean, mean.content)
+    await script.load(mean, mean.content)
     await script.end_round()
     go_on(script)  # without a load, as with overlap
     model["w"] += 1
-    script.load(mean, mean.content)
+    script.load_last(mean, mean.content)
     assert not model["w"].any()
 
 

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.modules import checksums
 from p2pfl.node.events import Note
 from tests.group.members import Hosts, consenting
 from tests.learn.pretend_device import DEVICE, peak_memory
@@ -88,7 +89,8 @@ async def test_a_member_whose_update_is_zero_is_told_once():
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("form", [lambda model: model, lambda model: dict(model.named_parameters())])
-async def test_rounds_take_no_room_on_the_device(form):
+async def test_rounds_take_no_room_on_the_device_but_for_a_chunk_of_a_checksum(form, monkeypatch):
+    monkeypatch.setattr(checksums, "_CHUNK", 256)
     model = nn.Sequential(*(nn.Linear(32, 32) for _ in range(4))).to(DEVICE)
 
     async def program(group, number):
@@ -98,5 +100,5 @@ async def test_rounds_take_no_room_on_the_device(form):
 
     with peak_memory() as peak:
         assert await Hosts(1, masked=False).run(program) == [None]
-    assert peak.bytes == 0
+    assert peak.bytes <= 3 * 8 * 256 + 512  # the factors, two products and the sums; the model has 16,896
     assert model[0].bias.cpu().min() > 2

@@ -29,7 +29,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from p2pfl import ConfigError, Group, InvalidTree, RankLost
 from p2pfl.errors import PolicyError
 from p2pfl.modules import meeting
-from p2pfl.modules.shards import write_part
+from p2pfl.modules.shards import write_parts
 
 RANK = int(os.environ["RANK"])
 HOSTS = sys.argv[1:]
@@ -70,7 +70,7 @@ def read_and_negate(ranks, tensor, expected):
     for _, found in ranks.gathered("test", {"w": tensor}):
         assert found.equal(expected), (tensor.placements, found, expected)
     for _, part in ranks.scattered("test", {"w": tensor}, {"w": -expected}):
-        write_part(tensor, part)
+        write_parts([(tensor, part)])
 
 
 def every_placement_is_read_and_written_as_by_full_tensor():

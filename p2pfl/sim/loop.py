@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2pfl.errors import CourseError, UserError
+from p2pfl.system.cores import sparing_cores
 
 __all__ = ["Stalled", "VirtualLoop", "run_virtual"]
 
@@ -93,6 +94,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._idle_calls: list[Callable[[], object]] = []
         self.computing = 0
         super().__init__(_Jump(self))
+
+    def run_forever(self) -> None:
+        """Simulated nodes work at the same time already, so none spreads a pass over further threads."""
+        with sparing_cores(0):
+            super().run_forever()
 
     def time(self) -> float:
         """The virtual time in seconds."""

@@ -64,7 +64,7 @@ class WordSource(Protocol):
     def __len__(self) -> int: ...
 
     def __getitem__(self, places: slice, /) -> Words:
-        """The integers at these consecutive places. Do not write to them."""
+        """The integers at these consecutive places. Do not write to them. Several threads may ask at once."""
 
 
 class SumEncoding(Protocol):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -143,8 +144,8 @@ def pieces_of(size: int) -> tuple[TensorPiece, ...]:
     return tuple(TensorPiece(block, first, min(first + _PIECE // _ROWS, columns), columns) for first in firsts)
 
 
-class NarrowGrid:
-    """The narrow words of one sum. One thread uses it at a time."""
+class NarrowGrid(threading.local):
+    """The narrow words of one sum. Each thread that uses it has its own memory."""
 
     def __init__(self, bits: int, members: int, seed: bytes) -> None:
         """`members`: the most in the sum. `seed`: the same for all of them, and new for each sum."""

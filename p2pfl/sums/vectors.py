@@ -11,6 +11,7 @@ from blake3 import blake3
 
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.sums.encoding import Ring, Words
+from p2pfl.system.cores import threads_for
 from p2pfl.system.offload import on_thread_if
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
 
@@ -39,12 +40,12 @@ def aligned_bytes(size: int) -> Vector:
 
 def vector_hash(flat: Vector) -> str:
     """A digest of a vector's bytes: equal exactly when the models are equal to the last bit."""
-    return chunks_hash((flat,))
+    return chunks_hash((flat,), flat.nbytes)
 
 
-def chunks_hash(chunks: Iterable[Vector]) -> str:
-    """The `vector_hash` of a vector that is given piece by piece."""
-    hasher = blake3(derive_key_context="p2pfl model")
+def chunks_hash(chunks: Iterable[Vector], nbytes: int = 0) -> str:
+    """The `vector_hash` of a vector that is given piece by piece. With its `nbytes`, long pieces use several cores."""
+    hasher = blake3(derive_key_context="p2pfl model", max_threads=threads_for(nbytes // 4))
     for chunk in chunks:
         hasher.update(np.ascontiguousarray(chunk).view(np.uint8).data)
     return hasher.hexdigest(16)
@@ -62,12 +63,12 @@ async def digest(words: Words) -> bytes:
 
 def masked_hash(content: memoryview) -> bytes:
     """The hash of a masked update, as it is sent; see `digest`."""
-    return masked_hasher().update(content).digest()
+    return masked_hasher(threads_for(content.nbytes // 4)).update(content).digest()
 
 
-def masked_hasher() -> blake3:
+def masked_hasher(threads: int = 1) -> blake3:
     """Makes `masked_hash` from the parts of a masked update."""
-    return blake3(derive_key_context="p2pfl masked update")
+    return blake3(derive_key_context="p2pfl masked update", max_threads=threads)
 
 
 def by_hash(digest: str) -> Tensors:

@@ -12,6 +12,10 @@ TCP shares them unevenly.
 
 The long hold of `group.average` is Python's garbage collector, which a script avoids by calling `gc.freeze()` after its
 imports. In a course, SQLite syncs five more times than the column `fsyncs` shows.
+
+With `--cores`, it measures one site of `group.rounds`, which has one core and so many in turn. Its partners run only on
+cores that are idle, and the time in which it merely waits for them is left out: a mean takes the time in which one of
+the site's threads runs, or is ready to. That is sampled, so let nothing else run on the host.
 """
 
 from __future__ import annotations
@@ -24,11 +28,13 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
 
@@ -38,6 +44,7 @@ ROOT = Path(__file__).parents[2]
 PROGRAMS = ("average", "course", "fixed", "gloo")
 _TINY = 50_000  # weights of a run that shows a program's memory without a model
 _MOST_SECONDS = 1800
+_SAMPLE_SECONDS = 0.004  # more samples would take a noticeable share of a core
 _COURSE = """
 topology.n = {peers}
 data.source = "digits"
@@ -281,6 +288,70 @@ def _cost(marks: Sequence[Mapping[str, float]], baseline: float, load: Load) -> 
     )
 
 
+# -- one site on several cores -----------------------------------------------------------------------------------------
+
+
+def _thread_states(process: int) -> set[str]:
+    states = set()
+    with suppress(OSError):  # the process has ended
+        for thread in Path(f"/proc/{process}/task").iterdir():
+            with suppress(OSError):  # the thread has ended
+                states.add((thread / "stat").read_text("utf-8", "replace").rpartition(") ")[2][:1])
+    return states
+
+
+@contextmanager
+def _sampled(pid_file: Path) -> Iterator[list[tuple[float, set[str]]]]:
+    """Times, each with the states of the threads of the process whose id comes to be in this file."""
+    samples = []
+    is_over = threading.Event()
+
+    def sample() -> None:
+        process = ""
+        while not is_over.wait(_SAMPLE_SECONDS):
+            if process := process or pid_file.read_text("ascii"):
+                samples.append((time.time(), _thread_states(int(process))))
+
+    sampler = threading.Thread(target=sample)
+    sampler.start()
+    try:
+        yield samples
+    finally:
+        is_over.set()
+        sampler.join()
+
+
+def cores_table(load: Load, cores: int, bits: int) -> str:
+    """The cost of a mean for one site, on one core and on so many. Each gets `load.rounds` rounds."""
+    load = replace(load, rounds=2 * load.rounds)
+    with tempfile.NamedTemporaryFile() as pid_file, _sampled(Path(pid_file.name)) as samples:
+
+        def program(load: Load, seat: Seat) -> list[object]:
+            command = own_loop("rounds", sys.executable, load, seat, ["--bits", bits])
+            if seat.number != 1:
+                return ["chrt", "--idle", 0, *command]
+            noting = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', pid_file.name]
+            return [*noting, "env", f"OMP_NUM_THREADS={cores}", *command, "--cores-in-turn", cores]
+
+        marks = _marks(program, load)[1][load.warm_rounds :]
+
+    def seconds(mark: Mapping[str, float], states: set[str]) -> float:
+        during = [each for each in samples if mark["began"] <= each[0] <= mark["wall"]]
+        return sum(later - now for (now, found), (later, _) in pairwise(during) if found & states)
+
+    def medians(count: int) -> list[float]:
+        rounds = [(before, mark) for before, mark in pairwise(marks) if mark["cores"] == count]
+        figures = [(mark["cpu"] - old["cpu"], seconds(mark, {"R"}), seconds(mark, {"R", "D"})) for old, mark in rounds]
+        return [median(each) for each in zip(*figures, strict=True)]
+
+    one, several = medians(1), medians(cores)
+    rows = [[f"{bits} bits", "1 core", f"{cores} cores", "ratio"], ["---", *["---:"] * 3]]
+    titles = ["CPU s", "wall s", "wall s, with waits for the disk"]
+    for title, first, second in zip(titles, one, several, strict=True):
+        rows.append([title, f"{first:.3f}", f"{second:.3f}", f"{second / first:.2f}"])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
 # -- the table ---------------------------------------------------------------------------------------------------------
 
 
@@ -340,6 +411,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--by-peer", action="store_true", help="also a row for each peer; a fixed server is peer 0")
     apart = made.add_mutually_exclusive_group()
     apart.add_argument("--hivemind", metavar="PYTHON", help="also hivemind's averager, in a Python that has it")
+    apart.add_argument("--cores", type=int, help="only one site's mean, on one core and on so many, with 32 or --bits")
     apart.add_argument("--mbps", type=float, default=0.0, help="limit each link, in network namespaces; needs root")
     return made
 
@@ -348,6 +420,8 @@ def load_of(options: argparse.Namespace) -> Load:
     """The load that the options of `parser` ask for."""
     if min(options.rounds, options.repeats) < 1:
         raise SystemExit("--rounds and --repeats must be at least 1")
+    if options.cores is not None and not 2 <= options.cores <= len(os.sched_getaffinity(0)):
+        raise SystemExit("--cores must be at least 2, and at most the cores of this host")
     return Load(options.weights, options.peers, options.rounds, options.layers, options.mbps)
 
 
@@ -355,6 +429,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser().parse_args(arguments)
     load = load_of(options)
     print(f"{load.peers} peers, {load.weights:,} weights; for each peer and round\n", flush=True)
+    if options.cores:
+        print("\n\n".join(cores_table(load, options.cores, bits) for bits in options.bits or [32]))
+        return
     print(table(compare(programs_of(options), load, options.repeats), load, by_peer=options.by_peer))
 
 

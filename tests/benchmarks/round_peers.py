@@ -239,11 +239,19 @@ async def _average(options: argparse.Namespace) -> None:
     steps.check(32)
 
 
+def _take_cores(cores: list[int]) -> None:
+    torch.set_num_threads(len(cores))
+    for thread in Path("/proc/self/task").iterdir():
+        with suppress(ProcessLookupError):  # the thread has ended
+            os.sched_setaffinity(int(thread.name), cores)
+
+
 def _rounds(options: argparse.Namespace) -> None:
     from p2pfl import Group
 
     listen = options.addresses[options.seat]
     count = options.rounds + options.overlap  # with overlap, the last round waits for the whole model, and has no mark
+    cores = sorted(os.sched_getaffinity(0))
     for case in _cases(options):
         model = case.model()
         steps = _steps(model.state_dict().values(), options)
@@ -252,9 +260,12 @@ def _rounds(options: argparse.Namespace) -> None:
             for round in group.rounds(model, count, bits=case.bits, overlap=options.overlap):
                 time.sleep(options.training)  # as on an accelerator
                 _train(steps)
+                if options.cores_in_turn:
+                    _take_cores(cores[: options.cores_in_turn if round.number % 2 else 1])
+                began = time.time()
                 round.average()
                 if round.number < options.rounds:
-                    METER.mark()
+                    METER.mark(began=began, cores=len(os.sched_getaffinity(0)))
         if not options.overlap:
             steps.check(case.bits)
         _meet(f"left{case.number}", options)  # the next group has the same addresses
@@ -348,6 +359,7 @@ def main() -> None:
     parser.add_argument("--key")
     parser.add_argument("--bits", type=int, default=32)
     parser.add_argument("--overlap", action="store_true")
+    parser.add_argument("--cores-in-turn", type=int, help="so many in one round, and one in the next")
     parser.add_argument("--training", type=float, default=0.0, help="the seconds of each")
     parser.add_argument("--pretrained", help="the folder of a model of transformers, in place of --weights")
     parser.add_argument("--shapes", nargs="+", metavar="SHAPE:BITS", help="of shapes.py, in place of --weights")
@@ -356,7 +368,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.tree:
         load_p2pfl(options.tree)
-    if options.shapes:
+    if options.shapes or options.cores_in_turn:
         METER.ignore_holds()
     programs[options.program](options)
 

@@ -15,8 +15,11 @@ from p2pfl.group.calls.results import StepResult
 from p2pfl.script.backend.interface import GlobalModel
 from p2pfl.script.peers.loop_calls import LoopCalls
 from p2pfl.sums.trees.fragments import FRAGMENTS, TreeFragment
+from p2pfl.system.cores import sparing_cores
 
 __all__ = ["TravellingMean"]
+
+_SHARE_OF_CORES = 0.5  # the training runs meanwhile, and needs cores even to feed an accelerator
 
 
 class TravellingMean:
@@ -54,7 +57,7 @@ class TravellingMean:
     async def _travel(self, calls: LoopCalls, call: GroupCall) -> StepResult | None:
         program = calls.program
         position = call.id.position
-        with program.turn():
+        with program.turn(), sparing_cores(_SHARE_OF_CORES):
             common = await calls.mean(call)
         if common is None:
             program.history.void_round()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Iterable
 from weakref import WeakValueDictionary
@@ -58,6 +59,7 @@ class VanishingSum:
         self._words = space.words
         self._sending = space.give_up()
         self._read: Counter[int] = Counter()  # words, by page
+        self._counting = threading.Lock()  # two threads may read from one page
 
     def __len__(self) -> int:
         return len(self._total)
@@ -68,10 +70,12 @@ class VanishingSum:
         for number in range(start // _PAGE_WORDS, -(-stop // _PAGE_WORDS)):
             first = number * _PAGE_WORDS
             end = min(first + _PAGE_WORDS, len(self))
-            self._read[number] += min(stop, end) - max(start, first)
-            if self._read[number] > end - first:
+            with self._counting:
+                self._read[number] += min(stop, end) - max(start, first)
+                read = self._read[number]
+            if read > end - first:
                 raise RuntimeError("a word of a vanishing sum was read twice")
-            if self._read[number] == end - first and not any(_overlap((first, end), each) for each in self._sending):
+            if read == end - first and not any(_overlap((first, end), each) for each in self._sending):
                 discard(self._words.base, first * self._words.itemsize, end * self._words.itemsize)
         return words
 

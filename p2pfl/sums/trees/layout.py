@@ -123,7 +123,7 @@ class TreeLayout:
         """The `vector_hash` of the flat array."""
         if isinstance(content, np.ndarray):
             return vector_hash(content)
-        return chunks_hash(self.pieces(content))
+        return chunks_hash(self.pieces(content), self.nbytes)
 
     def pieces(self, content: TreeBytes) -> Iterator[Vector]:
         """The bytes of the flat array in their order, without a copy."""

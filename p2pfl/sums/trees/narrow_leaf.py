@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -16,9 +17,10 @@ from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.narrow import NarrowGrid, TensorPiece, pieces_of
 from p2pfl.sums.trees.layout import values_of
 from p2pfl.sums.trees.leaves import LargeLeaf, OwnPart, SumFacts
-from p2pfl.sums.trees.rounding import HALVES, units_of
+from p2pfl.sums.trees.rounding import HALVES, DrawnDither, units_of
 from p2pfl.sums.trees.values import LARGEST_CHANGE
 from p2pfl.sums.vectors import Vector
+from p2pfl.system.cores import Step, spread
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["NarrowLeaf", "narrow_words", "norm_of_change"]
@@ -33,10 +35,13 @@ def narrow_words(size: int, bits: int) -> int:
 
 def norm_of_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
     """See `TensorPiece.norm`. It is infinite if the leaf has changed, and holds -inf now or before."""
-    found = 0.0
-    for piece, (values, base) in _taken(entries, before):
+
+    def norm_of(piece: TensorPiece) -> float:
         with np.errstate(invalid="ignore", over="ignore"):
-            norm = piece.norm(_difference(values, base, leaf))
+            return piece.norm(_difference(_taken(piece, entries), _taken(piece, before), leaf))
+
+    found = 0.0
+    for norm in spread(len(entries), (partial(norm_of, piece) for piece in pieces_of(len(entries)))):
         if not norm <= LARGEST_CHANGE:
             return 0.0 if np.array_equal(entries, before) else math.inf
         found = max(found, norm)
@@ -54,37 +59,49 @@ class NarrowLeaf:
     grid: NarrowGrid
     before: Vector
 
-    def writing(self, words: Vector, entries: Vector, own: OwnPart) -> Iterator[int]:
-        """Write the words for stored entries. Before each piece, it yields the number of words that are final."""
+    def writing(self, words: Vector, start: int, entries: Vector, own: OwnPart) -> Iterator[Step[int | None]]:
+        """The jobs that write stored entries to the words from `start` on, each after the number of final words."""
         leaf = self.rounded.leaf
         step = self._step()
-        share = own.weight / self.rounded.scale
-        done = 0
-        for piece, (values, base) in _taken(entries, self.before):
-            yield done
-            if leaf.dtype in HALVES or own.copied or _largest_unit(base, leaf) > step / 2:
+
+        def write(out: Vector, piece: TensorPiece, base: Vector, is_rounded: bool, own: OwnPart) -> None:
+            values = _taken(piece, entries)
+            if is_rounded:
                 changes, factor = self.rounded.rounded_change(values, base, own), 1 / step
             else:
-                changes, factor = _difference(values, base, leaf), share / step
+                changes, factor = _difference(values, base, leaf), own.weight / self.rounded.scale / step
                 if own.limit < math.inf:
                     changes.clip(-own.limit, own.limit, out=changes)
-            dither = own.dither.fill(own.scratch.row(-1, piece.size, np.float32))
-            count = piece.words(self.grid.bits)
-            self.grid.write(words[done : done + count], piece, changes, factor, dither)
-            done += count
+            self.grid.write(out, piece, changes, factor, own.dither.fill(own.scratch.row(-1, piece.size, np.float32)))
 
-    def read(self, total: WordSource, start: int, entries: Vector, facts: SumFacts) -> None:
-        """Write the stored entries of the mean. `start`: the place of this leaf's words in the total."""
-        dtype = self.rounded.leaf.dtype
+        for piece, place in self._places(start):
+            yield place.start
+            base = _taken(piece, self.before)
+            is_rounded = leaf.dtype in HALVES or own.copied is not None or _largest_unit(base, leaf) > step / 2
+            kinds = (self.rounded.kind, np.float32) if is_rounded else (np.float32,)
+            dither = DrawnDither(own.dither, piece.size, *kinds)
+            yield partial(write, words[place], piece, base, is_rounded, own._replace(dither=dither))
+
+    def reading(self, total: WordSource, start: int, entries: Vector, facts: SumFacts) -> Iterator[Step[None]]:
+        """The jobs that write the stored entries of the mean. `start`: the place of this leaf's words in the total."""
         step = self._step()
-        for piece, (base,) in _taken(self.before):
-            stop = start + piece.words(self.grid.bits)
-            if dtype in HALVES:
-                shares = self.grid.read(total[start:stop], piece, step)
+
+        def read(piece: TensorPiece, place: slice) -> None:
+            base = _taken(piece, self.before)
+            if self.rounded.leaf.dtype in HALVES:
+                shares = self.grid.read(total[place], piece, step)
                 piece.put(entries, self.rounded.moved_by(shares, base, facts))
             else:
-                base += self.grid.read(total[start:stop], piece, step * self.rounded.scale / facts.divisor)
+                base += self.grid.read(total[place], piece, step * self.rounded.scale / facts.divisor)
                 piece.put(entries, base)
+
+        return (partial(read, piece, place) for piece, place in self._places(start))
+
+    def _places(self, start: int) -> Iterator[tuple[TensorPiece, slice]]:
+        """Each piece with the place of its words, if those of the leaf begin at `start`."""
+        for piece in pieces_of(len(self.before)):
+            stop = start + piece.words(self.grid.bits)
+            yield piece, slice(start, stop)
             start = stop
 
     def _step(self) -> float:
@@ -96,15 +113,11 @@ class NarrowLeaf:
         return self.grid.step(math.sqrt(norms * norms + variance))
 
 
-def _taken(*tensors: Vector) -> Iterator[tuple[TensorPiece, Vector]]:
-    """Each piece, with a row of entries for each tensor. They may be overwritten, and last until the next piece."""
-    pieces = pieces_of(len(tensors[0]))
-    spaces = np.empty((len(tensors), pieces[0].size), tensors[0].dtype)
-    for piece in pieces:
-        taken = spaces[:, : piece.size]
-        for tensor, out in zip(tensors, taken, strict=True):
-            piece.take(tensor, out)
-        yield piece, taken
+def _taken(piece: TensorPiece, tensor: Vector) -> Vector:
+    """A copy of the entries of a piece."""
+    taken = np.empty(piece.size, tensor.dtype)
+    piece.take(tensor, taken)
+    return taken
 
 
 def _difference(values: Vector, base: Vector, leaf: TensorSpec) -> Vector:

@@ -94,8 +94,8 @@ def test_the_total_does_not_show_the_members_last_places(monkeypatch, bits, dtyp
     moves = rng.integers(-2, 3, (3, 64, 64))
     trees = [torch.tensor(base + unit * each).to(stored) for each in moves]
     leaves = []
-    read = NarrowLeaf.read
-    monkeypatch.setattr(NarrowLeaf, "read", lambda leaf, *others: leaves.append(leaf) or read(leaf, *others))
+    read = NarrowLeaf.reading
+    monkeypatch.setattr(NarrowLeaf, "reading", lambda leaf, *others: leaves.append(leaf) or read(leaf, *others))
     mean = masked_sum(trees, ROWS[:3], torch.tensor(base).to(stored), bits=bits)
     (leaf,) = leaves
     (bundle,) = mean.encoding._bundles(frozenset())

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 
 import msgspec
@@ -21,6 +21,7 @@ import numpy as np
 
 from p2pfl.sums.sliced.recipe import Addend
 from p2pfl.sums.vectors import Vector
+from p2pfl.system.cores import spread
 
 __all__ = [
     "COLUMNS", "MOST_SLICES", "KeptUpdate", "RunningChecksum", "SignedChecksums", "addends_hash", "adds_up", "checksum",
@@ -94,8 +95,7 @@ def checksum(entries: Vector) -> bytes:
         return running.checksum
     sums = np.zeros((2, COLUMNS), "<f8")
     with np.errstate(invalid="ignore"):  # a wrong slice may have any bits
-        for start in range(0, len(entries), _ROWS_AT_ONCE * COLUMNS):
-            rows = entries[start : start + _ROWS_AT_ONCE * COLUMNS]
+        for rows in _parts_of(entries, _ROWS_AT_ONCE * COLUMNS):
             sums[0] += _columns(rows, sums.dtype)
             sums[1] += _columns(np.abs(rows), sums.dtype)
         return np.add.reduceat(sums, _lane_starts(len(entries)), axis=1).tobytes()
@@ -110,13 +110,19 @@ class RunningChecksum:
         self._sums = np.zeros(COLUMNS, like.dtype)
 
     def add(self, piece: Vector) -> None:
-        self._sums += _columns(piece, piece.dtype)
+        jobs = (partial(_columns, rows, piece.dtype) for rows in _parts_of(piece, _ROWS_AT_ONCE * COLUMNS))
+        for columns in spread(len(piece), jobs):
+            self._sums += columns
 
     @property
     def checksum(self) -> bytes:
         dtype = self._sums.dtype
         factors = np.arange(1, 2 * COLUMNS, 2, dtype=dtype)
         return bytes(np.add.reduceat(self._sums * factors, _lane_starts(self._length), dtype=dtype))
+
+
+def _parts_of(entries: Vector, size: int) -> Iterator[Vector]:
+    return (entries[start : start + size] for start in range(0, len(entries), size))
 
 
 def _lane_starts(entries: int) -> Vector:

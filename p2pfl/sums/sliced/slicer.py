@@ -344,7 +344,8 @@ class Slicer:
     async def _accepted(self, node: Node, wanted: Slice, part: SlicePart, earlier: list[SlicePart]) -> SlicePart | None:
         """A slice of the sum with its proof. None if it has none, and its adder is named if it is wrong."""
         adder = node.at(wanted.seat)
-        is_hashed = wanted.seat == node.seat and part.proof is not None and part.hash == wanted.hash  # by `add`
+        # This peer has hashed its own slice when it added it. Damage since then would fail the checksums below.
+        is_hashed = wanted.seat == node.seat and part.proof is not None and part.hash == wanted.hash
         if not is_hashed and await hash_of(part.entries) != wanted.hash:
             if adder is not None:
                 adder.strike("its slice of the sum differs from the one that the leader names")

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from p2pfl.crypto.masks import Binding
 from p2pfl.sums.encoding import Ring
 from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum, masking
+from p2pfl.sums.sliced.checksums import checksum
 from p2pfl.sums.sliced.space import VanishingSum, WordSpace
 from p2pfl.sums.trees.rounding import Dither, DrawnDither
 from p2pfl.sums.vectors import masked_hash, masked_hasher, vector_hash
@@ -32,7 +33,7 @@ def trees_of(sizes, seed):
 
 
 def passes(threads, base, tree, bits):
-    """All that a member makes: its ranges, its masked words with their hash, and the mean with its hash."""
+    """All that a member makes: its ranges, its masked words with their hash and checksum, and the mean with its hash."""
     secrets = [b"a" * 32, b"b" * 32]
     with (
         patch.object(cores, "HUGE", 0),
@@ -49,9 +50,10 @@ def passes(threads, base, tree, bits):
         list(masking(words, (SeededMask(each, True) for each in secrets), BINDING, writing, hasher.update))
         sent = words.tobytes()
         assert masked_hash(memoryview(sent)) == hasher.digest()
+        sums = checksum(words)
         total = UnmaskedSum(words, (SeededMask(each, False) for each in secrets), BINDING)
         mean = encoding.result(VanishingSum(total, WordSpace(words)), before, ranges)
-        return ranges.tobytes(), hasher.digest(), vector_hash(mean)
+        return ranges.tobytes(), hasher.digest(), sums, vector_hash(mean)
 
 
 @pytest.mark.parametrize("bits", [32, 8])

@@ -13,13 +13,13 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
-from functools import cache
+from functools import cache, partial
 from itertools import batched
 
 from p2pfl.system.capacity import available_cpus
 from p2pfl.system.offload import HUGE
 
-__all__ = ["Step", "sparing_cores", "spread", "threads_for"]
+__all__ = ["Step", "sparing_cores", "spread", "spread_over", "threads_for"]
 
 type Step[ResultT] = Callable[[], ResultT] | ResultT
 """A job on a chunk, which any thread may do at any time, or else a result that only keeps its place among theirs."""
@@ -59,6 +59,14 @@ def spread[ResultT](numel: int, steps: Iterable[Step[ResultT]]) -> Iterator[Resu
     """
     threads = threads_for(numel)
     return map(_result_of, steps) if threads == 1 else _spread(threads, steps)
+
+
+def spread_over[PartT, ResultT](
+    numel: int, work: Callable[[PartT], ResultT], parts: Iterable[PartT]
+) -> Iterator[ResultT]:
+    """`spread` with the same job for each part."""
+    steps: Iterable[Step[ResultT]] = (partial(work, part) for part in parts)
+    return spread(numel, steps)
 
 
 def _result_of[ResultT](step: Step[ResultT]) -> ResultT:

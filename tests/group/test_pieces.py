@@ -22,7 +22,8 @@ from p2pfl.sums.sliced.messages import MOST_PIECE_WORDS, FetchPiece, MaskedPiece
 from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.trees import flat
-from p2pfl.sums.vectors import tensors_of
+from p2pfl.sums.vectors import hash_of, tensors_of
+from p2pfl.system import cores
 from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = pytest.mark.slow
@@ -324,3 +325,19 @@ def test_words_that_are_being_sent_stay_and_none_is_read_twice(discarded):
 def test_a_piece_is_short_and_within_its_slice(start, stop):
     with pytest.raises(ImpossibleValue):
         FetchPiece(Slice(0, "00", 10, 10**7), start, stop)
+
+
+@pytest.mark.costly
+async def test_members_on_several_threads_give_up_each_word_once_and_hash_each_slice_once(monkeypatch, discarded):
+    async def counted(vector):
+        hashed.append(len(vector))
+        return await hash_of(vector)
+
+    hashed = []
+    monkeypatch.setattr(cores, "threads_for", lambda numel: 3)
+    monkeypatch.setattr(cores, "_BATCH_STEPS", 1)
+    monkeypatch.setattr(pieces, "hash_of", counted)
+    monkeypatch.setattr("p2pfl.sums.sliced.slicer.hash_of", counted)
+    results = await Hosts(MEMBERS).run(training())
+    assert list(results) == [[(mean_without(), MEMBERS)] * 2] * MEMBERS
+    assert 4 * sum(hashed) == sum(discarded) > 0

@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pfl.sums.sliced.recipe import Addend
 from p2pfl.sums.vectors import Vector
-from p2pfl.system.cores import spread
+from p2pfl.system.cores import spread_over
 
 __all__ = [
     "COLUMNS", "MOST_SLICES", "KeptUpdate", "RunningChecksum", "SignedChecksums", "addends_hash", "adds_up", "checksum",
@@ -95,7 +95,7 @@ def checksum(entries: Vector) -> bytes:
         return running.checksum
     sums = np.zeros((2, COLUMNS), "<f8")
     with np.errstate(invalid="ignore"):  # a wrong slice may have any bits
-        for rows in _parts_of(entries, _ROWS_AT_ONCE * COLUMNS):
+        for rows in _blocks_of(entries):
             sums[0] += _columns(rows, sums.dtype)
             sums[1] += _columns(np.abs(rows), sums.dtype)
         return np.add.reduceat(sums, _lane_starts(len(entries)), axis=1).tobytes()
@@ -110,8 +110,7 @@ class RunningChecksum:
         self._sums = np.zeros(COLUMNS, like.dtype)
 
     def add(self, piece: Vector) -> None:
-        jobs = (partial(_columns, rows, piece.dtype) for rows in _parts_of(piece, _ROWS_AT_ONCE * COLUMNS))
-        for columns in spread(len(piece), jobs):
+        for columns in spread_over(len(piece), partial(_columns, dtype=piece.dtype), _blocks_of(piece)):
             self._sums += columns
 
     @property
@@ -121,7 +120,8 @@ class RunningChecksum:
         return bytes(np.add.reduceat(self._sums * factors, _lane_starts(self._length), dtype=dtype))
 
 
-def _parts_of(entries: Vector, size: int) -> Iterator[Vector]:
+def _blocks_of(entries: Vector) -> Iterator[Vector]:
+    size = _ROWS_AT_ONCE * COLUMNS
     return (entries[start : start + size] for start in range(0, len(entries), size))
 
 

@@ -20,7 +20,7 @@ from p2pfl.sums.trees.leaves import LargeLeaf, OwnPart, SumFacts
 from p2pfl.sums.trees.rounding import HALVES, DrawnDither, units_of
 from p2pfl.sums.trees.values import LARGEST_CHANGE
 from p2pfl.sums.vectors import Vector
-from p2pfl.system.cores import Step, spread
+from p2pfl.system.cores import Step, spread_over
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["NarrowLeaf", "narrow_words", "norm_of_change"]
@@ -41,7 +41,7 @@ def norm_of_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
             return piece.norm(_difference(_taken(piece, entries), _taken(piece, before), leaf))
 
     found = 0.0
-    for norm in spread(len(entries), (partial(norm_of, piece) for piece in pieces_of(len(entries)))):
+    for norm in spread_over(len(entries), norm_of, pieces_of(len(entries))):
         if not norm <= LARGEST_CHANGE:
             return 0.0 if np.array_equal(entries, before) else math.inf
         found = max(found, norm)

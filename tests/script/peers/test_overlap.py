@@ -12,6 +12,7 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.group.status.notices import MeanLost
 from p2pfl.node.events import Note
 from p2pfl.script.peers.overlap import TravellingMean
+from p2pfl.system import cores
 from tests.group.members import Hosts, consenting, once, until
 from tests.sweeps import full
 
@@ -88,6 +89,17 @@ def test_it_is_streaming_diloco_and_ends_with_one_model(count, momentum, masked)
     assert_one_model(models, streamed(3, count, momentum))
     assert sorted(counted) == [(number, number > 0 or count == 1) for number in range(count) for _ in range(3)]
     assert not hosts.troubles
+
+
+def test_a_mean_leaves_half_of_the_cores_to_the_training_that_it_overlaps():
+    spares = set()
+
+    async def note(group, round, member):
+        spares.add((round.number, 0.5 in cores._shares))
+
+    run_virtual(Hosts(3, latency=0.5).run(program_with(2, during=note)))
+    assert spares - {(0, True)} == {(0, False), (1, True)}  # a quick member in this process may be a round ahead
+    assert 0.5 not in cores._shares
 
 
 def test_other_calls_of_a_round_keep_their_places():

@@ -453,6 +453,8 @@ def _exported(tree: ast.Module) -> list[str] | None:
 def _bound(node: ast.AST) -> Iterator[str]:
     for child in ast.iter_child_nodes(node):
         match child:
+            case ast.TypeAlias():
+                yield child.name.id
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 yield name
             case ast.Import(names) | ast.ImportFrom(names=names):

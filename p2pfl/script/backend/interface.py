@@ -23,7 +23,10 @@ from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["GlobalModel", "LoopBackend", "RoundMean", "StartJudge", "require_same_layout"]
+__all__ = [
+    "DueFragment", "GlobalModel", "LoopBackend", "LoopOverlap", "RoundMean", "StartJudge", "Travelling",
+    "require_same_layout",
+]  # fmt: skip
 
 
 class GlobalModel(Protocol):
@@ -60,6 +63,49 @@ class StartJudge(Protocol):
     def end_loop(self, rounds: int, *, is_over: bool) -> None: ...
 
 
+class Travelling(Protocol):
+    """The mean of one fragment, which is made while the script trains in the next round."""
+
+    places: slice
+    """The bytes of the flat model that the site loads: this fragment, or all if it sits out as an outlier."""
+    is_counted: bool
+    """Whether this site's change is in it."""
+
+    async def wait(self) -> None:
+        """Return once it has an outcome, or is cancelled."""
+
+    def result(self) -> GlobalModel | None:
+        """None if the mean is lost. Raises the error of its call."""
+
+    def check_rest(self, before: GlobalModel, common: GlobalModel) -> None:
+        """Check that the rest of the model has not changed, since the site loads only `places`."""
+
+    def cancel(self) -> None: ...
+
+
+class DueFragment(Protocol):
+    """A round's fragment, which is read and checked, and has not left yet."""
+
+    def send(self, check: Callable[[GlobalModel], None]) -> Travelling | None:
+        """Make it the last call of its round. None if no training follows, so that the script has to await `mean`."""
+
+    async def mean(self) -> GlobalModel | None:
+        """None if it is lost."""
+
+
+class LoopOverlap(Protocol):
+    """Lets the means of a loop wait for the next training."""
+
+    def covers(self, number: int) -> bool:
+        """Whether the mean of this round waits."""
+
+    def turn(self) -> AbstractContextManager[None]:
+        """The block for `prepare`. Raises UserError during another call."""
+
+    async def prepare(self, read: Callable[[], FlatTree[Any]], weight: float) -> DueFragment:
+        """Raises InvalidTree."""
+
+
 class LoopBackend(Protocol):
     """One loop of one site."""
 
@@ -76,6 +122,14 @@ class LoopBackend(Protocol):
     @property
     def common(self) -> GlobalModel:
         """The latest one."""
+
+    @property
+    def round_start(self) -> GlobalModel:
+        """The model with which the present round begins. It is older than `common` if a restart repeats a round."""
+
+    @property
+    def overlap(self) -> LoopOverlap | None:
+        """None if the script waits for each mean."""
 
     @property
     def place(self) -> LoopPlace: ...
@@ -111,6 +165,9 @@ class LoopBackend(Protocol):
 
     async def round_after(self, last: int | None) -> int | None:
         """Begin the next round, which starts from `common`; None after the last."""
+
+    def repeat_round(self, number: int) -> bool:
+        """Begin a round again whose mean is lost. Returns False if `round_after` has to find the next one instead."""
 
     async def pause(self, seconds: float) -> None:
         """Wait so long after a deferred mean, or until the others have made it, or the loop is over."""

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl.group.calls.call import GroupCall
-from p2pfl.script.peers.overlap import TravellingMean
+from p2pfl.script.backend.interface import DueFragment, Travelling
 from p2pfl.sums.vectors import Vector
 
 __all__ = [
@@ -44,7 +43,7 @@ class RoundTraining:
     """The script trains. With overlap, the mean of the round before is `travelling` meanwhile."""
 
     number: int
-    travelling: TravellingMean | None = None
+    travelling: Travelling | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +51,7 @@ class RoundAveraging:
     """The script has called `round.average`. A mean is `travelling` until that call has received it."""
 
     number: int
-    travelling: TravellingMean | None = None
+    travelling: Travelling | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,7 @@ class FragmentDue:
     """This round's fragment leaves when the next round begins."""
 
     number: int
-    call: GroupCall
+    fragment: DueFragment
 
 
 @dataclass(frozen=True, slots=True)

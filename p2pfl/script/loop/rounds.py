@@ -21,11 +21,11 @@ from typing import Any
 
 from p2pfl.errors import SumLost, UserError
 from p2pfl.group.calls.frozen import FrozenHashes
-from p2pfl.group.calls.results import LoopTerms, StepResult
+from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Event, Note
-from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
+from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean, Travelling
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
 from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree, read_at_once
@@ -52,8 +52,6 @@ from p2pfl.script.loop.phases import (
 )
 from p2pfl.script.loop.script_state import ScriptState
 from p2pfl.script.loop.skips import RoundEnd, RoundSkips
-from p2pfl.script.peers.loop_calls import LoopCalls
-from p2pfl.script.peers.overlap import TravellingMean
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 
@@ -277,7 +275,7 @@ class GroupRounds[ModelT]:
                 # This is the usual case: the mean is loaded. It is also that of a script that has caught an error of
                 # `round.average`, or has cancelled it. Only after a cancellation can a mean still be travelling.
                 if travelling is not None:
-                    await self._calls.program.await_background()
+                    await travelling.wait()
                     travelling.cancel()
                     self._enter(RoundAveraging(number))
                 return await self._from_global_model(number)
@@ -336,8 +334,7 @@ class GroupRounds[ModelT]:
         if number is None:
             return None
         # It is loaded even if `average` has done so: the group may have gone on, or the script may have changed it.
-        replayed = self._backend.replayed if isinstance(self._backend, LoopCalls) else None
-        await self._load(replayed or self._backend.common)
+        await self._load(self._backend.round_start)
         return RoundTraining(number)
 
     async def _pause(self, deferred: int) -> RoundTraining | None:
@@ -350,36 +347,27 @@ class GroupRounds[ModelT]:
         self._enter(RoundAveraging(deferred))
         return await self._next_training()  # the loop may have been closed during the wait
 
-    @property
-    def _calls(self) -> LoopCalls:
-        assert isinstance(self._backend, LoopCalls), "only peers overlap their rounds, or enter RoundLost"
-        return self._backend
-
     async def _repeat(self, lost: RoundLost) -> RoundTraining | None:
         """Begin a round again whose mean is lost.
 
         The member trains further from its own weights. From the global model it would make nearly the same update, and
         a leader that has seen the lost sum could subtract the two.
         """
-        if not self._calls.is_present(lost.number):  # the others have made it without this member
-            return await self._from_global_model(lost.number)
         if lost.weights is not None:
             await self._put(lost.weights)
-        self._calls.begin_round(lost.number, is_repeated=True)
+        if not self._backend.repeat_round(lost.number):
+            return await self._from_global_model(lost.number)
         return RoundTraining(lost.number)
 
     async def _send(self, due: FragmentDue) -> RoundTraining | None:
         """Make the mean of a round as its last call, and if possible beside the next training."""
-        program = self._calls.program
-        # The call was prepared in `average`. It takes its place only now, after all other calls of its round.
-        position = program.move_to_mean()
-        call = replace(due.call, id=replace(due.call.id, position=position))
+        travelling = due.fragment.send(self._check_model)
         self._enter(RoundAveraging(due.number))
-        if self._calls.is_followed(due.number):
-            return RoundTraining(due.number + 1, TravellingMean(self._calls, call, self._check_model))
+        if travelling is not None:
+            return RoundTraining(due.number + 1, travelling)
         # The loop is about to end, or the group has gone on. There is no training to overlap, so the script waits.
-        with program.turn(), self._backend.stop.awaiting(self._backend.stage, due.number + 1, has_update=True):
-            common = await self._calls.mean(call)
+        with self._backend.stop.awaiting(self._backend.stage, due.number + 1, has_update=True):
+            common = await due.fragment.mean()
         if common is None:
             return await self._repeat(RoundLost(due.number))
         self._check_model(common)
@@ -435,13 +423,14 @@ class GroupRounds[ModelT]:
                 return RoundEnd(is_counted=False, is_skipped=not weight)
             read = ReadOnce(await self._load_fragment(read, common, travelling), self._flat)  # it serves the call too
 
-        if not (self._settings.overlap and self._calls.is_overlapped(number)):
+        overlap = self._backend.overlap
+        if overlap is None or not overlap.covers(number):
             return await self._average_now(number, read, weight, self._skips)
         # The value is read now, but leaves in `_send`. Otherwise the round's further calls would have to wait for it.
-        with self._calls.program.turn():
+        with overlap.turn():
             self._enter(RoundAveraging(number))
-            call = await self._calls.mean_call(read, weight, is_overlapped=True)
-            self._enter(FragmentDue(number, call))
+            fragment = await overlap.prepare(read, weight)
+            self._enter(FragmentDue(number, fragment))
         return RoundEnd(travelling is not None and travelling.is_counted, is_skipped=not weight)
 
     async def _read_ahead(self, read: Callable[[], FlatTree[Any]]) -> Callable[[], FlatTree[Any]]:
@@ -511,18 +500,17 @@ class GroupRounds[ModelT]:
             return weight
         return self._skips.weight_of_call(read, weight)
 
-    async def _arrival(self, number: int, travelling: TravellingMean) -> StepResult | None:
+    async def _arrival(self, number: int, travelling: Travelling) -> GlobalModel | None:
         """Wait for the mean of the round before; None if it is lost."""
         self._enter(RoundAveraging(number, travelling))
-        # The task `TravellingMean._travel` ends this wait: when its call has an outcome, or when `close` cancels it.
-        await self._calls.program.await_background()
+        await travelling.wait()  # `close` ends this wait too
         if isinstance(self._phase, LoopClosed):
             raise UserError("the loop of rounds has ended during round.average(); await it within the loop")
         self._enter(RoundAveraging(number))
         return travelling.result()
 
     async def _load_fragment(
-        self, read: Callable[[], FlatTree[Any]], common: StepResult, travelling: TravellingMean
+        self, read: Callable[[], FlatTree[Any]], common: GlobalModel, travelling: Travelling
     ) -> FlatTree[Any]:
         """Load the fragment that has arrived, and keep the training of the others. Returns a copy of the model."""
         travelling.check_rest(self._taken, common)

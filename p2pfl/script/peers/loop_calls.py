@@ -47,6 +47,7 @@ from p2pfl.script.local.unended import RoundStart, StartFile
 from p2pfl.script.peers.first_buffers import FirstBuffers
 from p2pfl.script.peers.first_start import PeerStart
 from p2pfl.script.peers.outlier_scale import OutlierScale
+from p2pfl.script.peers.overlap import PeerOverlap
 from p2pfl.script.peers.program import Program
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.absences.notices import QuietSiteAwaited
@@ -122,6 +123,14 @@ class LoopCalls:
         folder = None if home is None else str(home)
         is_replay = self.replayed is not None
         return LoopPlace(folder, self.stage, self._facts.origin, is_replay=is_replay, last_counted=counted)
+
+    @property
+    def round_start(self) -> GlobalModel:
+        return self.replayed or self.common
+
+    @property
+    def overlap(self) -> PeerOverlap | None:
+        return PeerOverlap(self) if self._settings.overlap else None
 
     @property
     def patience(self) -> float:
@@ -256,7 +265,8 @@ class LoopCalls:
         else:
             number = await self._number_after(last)
         if number is not None:
-            self.begin_round(number, is_repeated=False)
+            self._lost_means = 0
+            self.program.move_to(self.stage, number)
         else:  # a script that has caught the error of its mean must not come to a normal end either
             self._raise_if_abandoned()
         if last is None and self._starts is not None:
@@ -320,13 +330,12 @@ class LoopCalls:
             return None
         return call.next_round
 
-    def begin_round(self, number: int, *, is_repeated: bool) -> None:
-        """Move the program to a round. `is_repeated`: whether the model still has its training, whose mean was lost."""
-        if is_repeated:
-            self._lost_means += 1
-        else:
-            self._lost_means = 0
+    def repeat_round(self, number: int) -> bool:
+        if not self.is_present(number):  # the others have made it without this member
+            return False
+        self._lost_means += 1
         self.program.move_to(self.stage, number)
+        return True
 
     async def pause(self, seconds: float) -> None:
         # A committed mean or `finish` ends this wait early, since the others then wait for this member.

@@ -96,6 +96,8 @@ class _RoundOutcome(NamedTuple):
 class CourseLoop:
     """The only loop of a script in a course."""
 
+    overlap = None  # A course asks for the next training only when it has the mean.
+
     def __init__(self, program: CourseProgram, settings: LoopSettings, starts: StartJudge | None) -> None:
         self.node = program.seat.node
         self.gate = program.noise.gate
@@ -144,6 +146,10 @@ class CourseLoop:
         self._is_replay = False
         self._has_finished = False  # This script has called `group.finish`.
         self._is_abandoned = False  # The loop has raised, since a site without consent will not come back.
+
+    @property
+    def round_start(self) -> SiteModel:
+        return self.common  # `_go_back` replaces that for a repeated round.
 
     @property
     def place(self) -> LoopPlace:
@@ -326,6 +332,9 @@ class CourseLoop:
         if last is None and self._starts is not None:
             self._starts.open_loop(number, self.common.rounds)
         return number
+
+    def repeat_round(self, number: int) -> bool:
+        return False  # The course asks for that training again by itself.
 
     def _raise_if_short(self) -> None:
         shortage = self._program.shortage

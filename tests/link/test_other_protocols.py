@@ -8,9 +8,9 @@ import logging
 import pytest
 
 from p2pfl import Node, NodeSettings
-from p2pfl.course.hosting.node_process.logs import NodeLog
 from p2pfl.errors import VersionMismatch
 from p2pfl.group.member.quiet_log import QuietLog
+from p2pfl.host.logs import NodeLog
 from p2pfl.link.encrypted.handshake import PROTOCOL, offered_subprotocols
 from tests.link.other_protocols import HELLOS, other_listener, say_hello
 

@@ -97,6 +97,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
     "slice", "type",
+    "WeakValueDictionary",  # a cache, like lru_cache
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Objection", "PrivacyAnswer", "Resilience",
     "_ELSEWHERE.get", "_FURTHER.values", "form.partition",  # the table of commands

@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pfl.course.hosting.node_process.logs import add_to_json_lines
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
 from p2pfl.errors import PolicyError, UserError, require
 from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.status.pooled import PooledHistory, PooledNumber
+from p2pfl.host.logs import add_to_json_lines
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -11,7 +11,7 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.rounds.finish.events import is_final
 from p2pfl.script.star_and_ring.program import CourseProgram
 from p2pfl.script.star_and_ring.trainings import SiteModel, Trainings
-from p2pfl.script.stored.group_model import agreed_members
+from p2pfl.script.stored.course_end import agreed_members
 
 __all__ = ["FinalWeights"]
 

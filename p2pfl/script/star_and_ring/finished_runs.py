@@ -31,7 +31,7 @@ from p2pfl.script.star_and_ring.messages import ScriptSeated, SeatScript
 from p2pfl.script.star_and_ring.model_desk import ModelGiven, final_model_in
 from p2pfl.script.star_and_ring.record import RunHome, homes_in
 from p2pfl.script.star_and_ring.results import outcomes_in
-from p2pfl.script.stored.group_model import agreed_members
+from p2pfl.script.stored.course_end import agreed_members
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.text import some
 from p2pfl.wire.memory import release_idle

@@ -25,7 +25,7 @@ from p2pfl.rounds.finish.agreeing import keep_agreed
 from p2pfl.rounds.messages import MODEL
 from p2pfl.script.star_and_ring.meeting import ScriptMeeting
 from p2pfl.script.star_and_ring.record import RunHome
-from p2pfl.script.stored.group_model import final_vector
+from p2pfl.script.stored.course_end import final_vector
 from p2pfl.script.stored.last_model import LastModel, LastModelFile, last_model_in
 from p2pfl.sums.vectors import Vector
 from p2pfl.terminal.console import Display

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from p2pfl.course.hosting.node_process.logs import add_to_json_lines
 from p2pfl.errors import CourseError, require
 from p2pfl.group.member.options import GroupOptions
+from p2pfl.host.logs import add_to_json_lines
 from p2pfl.host.monitoring.progress import CourseProgress
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.loop.argument_words import advice_in_arguments

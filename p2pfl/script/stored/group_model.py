@@ -8,12 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import msgspec
 import numpy as np
 from safetensors import SafetensorError, deserialize
-from safetensors.numpy import load_file
 
-from p2pfl.course.run_files import FIRST_LAYOUT, MODEL
+from p2pfl.course.run_files import MODEL
 from p2pfl.course.runs.fetched_scripts import fetched_runs, fetched_script
 from p2pfl.course.runs.job_facts import run_warnings
 from p2pfl.course.runs.run_folder import read_mark
@@ -27,14 +25,14 @@ from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.monitoring.status_file import is_in_group
 from p2pfl.journal.disk import Folder
-from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path
 from p2pfl.script.backend.stop_record import StopRecord
 from p2pfl.script.loop.last_start import endless_loop_in
+from p2pfl.script.stored.course_end import OTHER_HOST, agreed_members, final_arrays, first_layout
 from p2pfl.script.stored.last_model import COURSE_STAGE, LAST_MODEL, LastModel, last_model_in
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
@@ -42,13 +40,12 @@ from p2pfl.text import joined, one_line
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["StoredModel", "agreed_members", "final_vector", "refuse_unused", "stored_model"]
+__all__ = ["StoredModel", "refuse_unused", "stored_model"]
 
 _FROZEN = (
     "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
     "the script, and then call load_state_dict with strict=False, before you compile or wrap the model"
 )
-_OTHER_HOST = "take the model from another host's folder"
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +127,7 @@ def _best_model(home: Path, loop: LoopId) -> BestModel | None:
     try:
         return best_model_in(home, loop)
     except JournalError as error:
-        raise ConfigError(f"{best_model_path(home, loop)} cannot be used: {error}; {_OTHER_HOST}") from error
+        raise ConfigError(f"{best_model_path(home, loop)} cannot be used: {error}; {OTHER_HOST}") from error
 
 
 def _best_among_peers(home: Path, common: StepResult) -> BestModel | None:
@@ -158,7 +155,7 @@ def _before_stop(path: Path, stopped: StopRecord, stored: list[int]) -> tuple[li
     """The stored rounds before a spoilt mean, and the warning for a user who gets the last of them."""
     cause = f"{path} is stopped with {stopped.stop.word}: {stopped.cause}"
     before = [each for each in stored if each < stopped.stop.rounds]
-    require(bool(before), f"{cause}; it has no earlier model, so {_OTHER_HOST}, or name a round")
+    require(bool(before), f"{cause}; it has no earlier model, so {OTHER_HOST}, or name a round")
     return before, [f"{cause}; so this is the model after round {before[-1]}"]
 
 
@@ -206,7 +203,7 @@ def _without_state(run: StoredGroupRun, loss: JournalError, round: int | None, l
     older = {model.rounds: model for model in kept if model.stage == kept[-1].stage}
     if round is None or round not in older:
         choice = f", or choose from {_numbers('round', [*older])} in this one" if older else ""
-        raise ConfigError(f"{loss}; {_OTHER_HOST}{choice}") from loss
+        raise ConfigError(f"{loss}; {OTHER_HOST}{choice}") from loss
     model = older.pop(round)
     with _reading(model):
         common = model.result()
@@ -263,7 +260,7 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
     """That of a script's course."""
     mark = read_mark(folder)
     journal = Journal(Folder(folder), "" if mark is None else mark.run)
-    first = _first_layout(journal)
+    first = first_layout(journal)
     shape = CourseShape(object_of(folder / "course.json"))
     warnings = [_FROZEN] if first is not None and first.frozen != FrozenHashes().digest else []
     has_ended = (folder / MODEL).exists()
@@ -292,12 +289,12 @@ def _course_model(folder: Path, round: int | None) -> StoredModel:
         params = last.params if round == last.rounds else None
     if params is None:
         _refuse_untrained(folder, journal)
-        arrays = _final_arrays(folder)
+        arrays = final_arrays(folder)
         description, doubts = _described_end(shape, folder)
         warnings += doubts
     else:
         if first is None:
-            raise ConfigError(f"{folder} has lost the names of its model's tensors; {_OTHER_HOST}")
+            raise ConfigError(f"{folder} has lost the names of its model's tensors; {OTHER_HOST}")
         arrays = ArrayLayout(first.layout).views(params)
         owner = "this site's own" if shape.flow == "peers" else "the global"
         description = _kept(best) if best is not None and is_best else f"{owner} model after round {round}"
@@ -315,15 +312,15 @@ def _last_model(folder: Path, journal: Journal, older: list[int]) -> LastModel:
     try:
         last = last_model_in(folder.parent)
     except JournalError as error:
-        raise ConfigError(f"{folder.parent / LAST_MODEL} cannot be used: {error}; {_OTHER_HOST}{choice}") from error
+        raise ConfigError(f"{folder.parent / LAST_MODEL} cannot be used: {error}; {OTHER_HOST}{choice}") from error
     if last is not None:
         return last
     commit = journal.last()  # A server and a site of gossip save their model for a restart too.
     if commit is not None and "params" in commit.state:
         return LastModel(np.asarray(commit.state["params"]), commit.rounds, trainings=1)
-    require(not older, f"{folder.parent / LAST_MODEL} is missing; {_OTHER_HOST}{choice}")
+    require(not older, f"{folder.parent / LAST_MODEL} is missing; {OTHER_HOST}{choice}")
     require(not (folder / MODEL).exists(), f"{folder} has only its final model; leave out round")
-    raise NoModelYet(f"{folder} has no model yet; wait for its first round, or {_OTHER_HOST}")
+    raise NoModelYet(f"{folder} has no model yet; wait for its first round, or {OTHER_HOST}")
 
 
 def _final_rounds(folder: Path, last: LastModel) -> int:
@@ -338,24 +335,7 @@ def _refuse_untrained(folder: Path, journal: Journal) -> None:
     if object_of(folder.parent / "script.json").get("lacks_final_model"):
         commit = journal.last()
         has_trained = commit is not None and commit.rounds > 0
-        require(has_trained, f"{folder} has no trained model, since its run has finished without it; {_OTHER_HOST}")
-
-
-def final_vector(folder: Path) -> Vector:
-    """The model with which a course has ended, in the order of its layout. Raises ConfigError."""
-    mark = read_mark(folder)
-    first = None if mark is None else _first_layout(Journal(Folder(folder), mark.run))
-    if first is None:
-        raise ConfigError(f"{folder} has lost the names of its model's tensors; {_OTHER_HOST}")
-    arrays = _final_arrays(folder)
-    return np.concatenate([arrays[name].ravel() for name in ArrayLayout(first.layout).shapes])
-
-
-def _final_arrays(folder: Path) -> dict[str, Vector]:
-    try:
-        return load_file(folder / MODEL)
-    except (OSError, SafetensorError) as error:
-        raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
+        require(has_trained, f"{folder} has no trained model, since its run has finished without it; {OTHER_HOST}")
 
 
 def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
@@ -374,14 +354,6 @@ def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
     return "the final model", []
 
 
-def agreed_members(folder: Path) -> int:
-    """The number of sites in the mean with which a node in gossip has ended; 0 if it has ended with none."""
-    if not (folder / "model.safetensors").exists():
-        return 0
-    kept = Journal(Folder(folder), "").kept(JournalEntry.AGREED)
-    return 0 if kept is None else int(kept["members"])
-
-
 def _with_final_model(path: Path, chosen: Path) -> Path:
     """The run folder of the site whose model most sites have agreed on, if a path has several sites. Else `chosen`."""
     folders = (folder for member in members_in(path) for folder in course_runs(member))
@@ -389,26 +361,15 @@ def _with_final_model(path: Path, chosen: Path) -> Path:
     return max([chosen, *of_same_run], key=agreed_members)
 
 
-@dataclass(frozen=True, slots=True)
-class _FirstLayout:
-    layout: Laid
-    frozen: str
-
-
-def _first_layout(journal: Journal) -> _FirstLayout | None:
-    kept = journal.kept(FIRST_LAYOUT)
-    return None if kept is None else msgspec.json.decode(str(kept["layout"]), type=_FirstLayout)
-
-
 def _only_run(path: Path) -> StoredGroupRun:
     try:
         runs = stored_runs(path)
         there = runs or (stored_runs(path.parent.parent) if path.parent.name == "runs" else [])
     except (JournalError, OSError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}); {_OTHER_HOST}") from error
+        raise ConfigError(f"{path} cannot be read ({error}); {OTHER_HOST}") from error
     if not there:
         refuse_unused(path)
-        raise ConfigError(f"{path} has no run, since the files kept-* of its site are missing; {_OTHER_HOST}")
+        raise ConfigError(f"{path} has no run, since the files kept-* of its site are missing; {OTHER_HOST}")
     paths = ", ".join(str(run.path) for run in there)
     if not runs:  # The script may be about to begin a run with that name.
         raise NoModelYet(f"{path} has no run; name one of {paths}")
@@ -421,10 +382,10 @@ def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     results = state.results.values()
     early = f"{run.path} has no model yet, since its script is still before its first round, or has stopped there"
     if any(each.call.position.stage for each in results):
-        raise NoModelYet(f"{early}; {_OTHER_HOST}")
+        raise NoModelYet(f"{early}; {OTHER_HOST}")
     trees = [each for each in results if each.start is not None] or [*filter(_is_mean_of_arrays, results)]
     if not state.results:
-        raise NoModelYet(f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
+        raise NoModelYet(f"{run.path} has no model yet, since its group has had no result; {OTHER_HOST}")
     cure = "train with group.rounds, or save the model in the script"
     if not trees:  # Its loop may be still to come.
         raise NoModelYet(f"{run.path} has no model, since its script has only pooled numbers; {cure}")
@@ -434,7 +395,7 @@ def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     has_repeated = state.step > state.forgotten + sum(each.call.is_step for each in results)
     is_model = trees[0].start is not None or has_repeated or run.has_ended(state, trees[0])
     if not is_model:
-        raise NoModelYet(f"{early}; {_OTHER_HOST}")
+        raise NoModelYet(f"{early}; {OTHER_HOST}")
     return trees[0]
 
 
@@ -452,7 +413,7 @@ def _reading(model: OlderModel) -> Iterator[None]:
     try:
         yield
     except JournalError as error:
-        raise ConfigError(f"{model.path} cannot be used: {error}; choose another round, or {_OTHER_HOST}") from error
+        raise ConfigError(f"{model.path} cannot be used: {error}; choose another round, or {OTHER_HOST}") from error
 
 
 def _tensors(result: StepResult, content: Vector) -> Tensors:

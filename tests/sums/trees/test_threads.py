@@ -33,7 +33,7 @@ def trees_of(sizes, seed):
 
 
 def passes(threads, base, tree, bits):
-    """All that a member makes: its ranges, its masked words with their hash and checksum, and the mean with its hash."""
+    """All that a member makes: ranges, masked words with their hash and checksum, and the mean with its hash."""
     secrets = [b"a" * 32, b"b" * 32]
     with (
         patch.object(cores, "HUGE", 0),

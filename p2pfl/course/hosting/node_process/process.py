@@ -19,7 +19,6 @@ from typing import Any, Protocol
 from p2pfl.course.hosting.node_process.contact import remembered
 from p2pfl.course.hosting.node_process.event_loop import run_until_stopped
 from p2pfl.course.hosting.node_process.folder_identities import KeyOwner
-from p2pfl.course.hosting.node_process.logs import StderrLog
 from p2pfl.course.hosting.node_process.narrator import Narrator
 from p2pfl.course.hosting.node_process.process_options import ProcessOptions, SiteOptions
 from p2pfl.course.hosting.node_process.site_access import SiteAccess
@@ -36,6 +35,7 @@ from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.isolation_timeout import isolated
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.link_options import TransportType, own_identity
+from p2pfl.host.logs import StderrLog
 from p2pfl.host.monitoring.monitor import live_page_line
 from p2pfl.link.address import Address, parse_address
 from p2pfl.node.events import Listening, RoundEnded, RoundStarted

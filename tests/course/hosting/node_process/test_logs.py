@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.course.hosting.node_process.logs import JsonLines, NodeLog, StderrLog
 from p2pfl.errors import CourseError
+from p2pfl.host.logs import JsonLines, NodeLog, StderrLog
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
 from p2pfl.node.waiting import Patience

@@ -10,8 +10,8 @@ import pytest
 from p2pfl import Node, NodeSettings
 from p2pfl.errors import VersionMismatch
 from p2pfl.group.member.quiet_log import QuietLog
-from p2pfl.host.logs import NodeLog
 from p2pfl.link.encrypted.handshake import PROTOCOL, offered_subprotocols
+from p2pfl.terminal.logs import NodeLog
 from tests.link.other_protocols import HELLOS, other_listener, say_hello
 
 each_hello = pytest.mark.parametrize(("hello", "who"), HELLOS, ids=["older", "newer"])

@@ -20,7 +20,6 @@ from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
 from p2pfl.errors import PolicyError, UserError, require
 from p2pfl.group.member.options import GroupOptions
 from p2pfl.group.status.pooled import PooledHistory, PooledNumber
-from p2pfl.host.logs import add_to_json_lines
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -39,6 +38,7 @@ from p2pfl.script.loop.last_loop import LastLoop
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.loop.starts import ScriptStarts
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.terminal.logs import add_to_json_lines
 
 __all__ = ["GroupStay", "MemberProgram", "ProcessEntry"]
 

@@ -57,7 +57,7 @@ def _begin_log(form: Any, level: Any) -> LogOptions:
     """Keep the log for as long as this process runs."""
     import logging  # noqa: PLC0415 - each `import p2pfl` loads this module
 
-    from p2pfl.host.logs import StderrLog  # noqa: PLC0415 - likewise
+    from p2pfl.terminal.logs import StderrLog  # noqa: PLC0415 - likewise
     from p2pfl.terminal.shared_options import LogOptions  # noqa: PLC0415 - likewise
 
     options = LogOptions(form, level)

@@ -10,7 +10,6 @@ from functools import partial
 
 from p2pfl.errors import CourseError, require
 from p2pfl.group.member.options import GroupOptions
-from p2pfl.host.logs import add_to_json_lines
 from p2pfl.host.monitoring.progress import CourseProgress
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.loop.argument_words import advice_in_arguments
@@ -22,6 +21,7 @@ from p2pfl.script.star_and_ring.neighbours import Neighbours
 from p2pfl.script.star_and_ring.place import CoursePlace
 from p2pfl.script.star_and_ring.record import RunHome
 from p2pfl.script.star_and_ring.seat import ScriptSeat
+from p2pfl.terminal.logs import add_to_json_lines
 
 __all__ = ["serve"]
 

@@ -35,7 +35,6 @@ from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.isolation_timeout import isolated
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.link_options import TransportType, own_identity
-from p2pfl.host.logs import StderrLog
 from p2pfl.host.monitoring.monitor import live_page_line
 from p2pfl.link.address import Address, parse_address
 from p2pfl.node.events import Listening, RoundEnded, RoundStarted
@@ -47,6 +46,7 @@ from p2pfl.rounds.steering import steering_of
 from p2pfl.system.forks import handle_signals
 from p2pfl.terminal.console import Display, LoggedDisplay
 from p2pfl.terminal.exit_codes import Exit, at_last, exit_of
+from p2pfl.terminal.logs import StderrLog
 
 __all__ = ["HostProgram", "NextProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 

@@ -15,12 +15,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import CourseError
-from p2pfl.host.logs import JsonLines, NodeLog, StderrLog
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
 from p2pfl.node.waiting import Patience
 from p2pfl.rounds.durable import NotDurable, RoundCommitted
 from p2pfl.rounds.finish.events import NotAgreed
+from p2pfl.terminal.logs import JsonLines, NodeLog, StderrLog
 from p2pfl.terminal.shared_options import LogOptions
 from tests.node.kit import make
 

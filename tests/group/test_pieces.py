@@ -131,6 +131,8 @@ async def test_a_member_holds_one_buffer_beside_its_model_and_the_common_state(m
             await round.average()
         return float(model["w"].mean())
 
+    weights = 1
+    await Hosts(MEMBERS).run(program)  # It loads the modules, whose memory must not count.
     weights = 15 * CHUNK_ENTRIES
     models = []
     monkeypatch.setattr(pieces, "_FEWEST_ROWS", 48)

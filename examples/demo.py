@@ -8,8 +8,6 @@ are masked, so peers see only sums. The survivors' models must be equal to the l
 least 0.93. Ctrl-C ends all processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -7,8 +7,6 @@ visitors and its node. All run in this process; on real hosts, give each `Node` 
 network key.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import copy

@@ -4,8 +4,6 @@
 from the command line: `uvicorn --factory embed_in_fastapi:create_app`. It needs no option for the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

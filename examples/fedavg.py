@@ -4,8 +4,6 @@ McMahan et al., AISTATS 2017, https://arxiv.org/abs/1602.05629. Six nodes in one
 encrypted WebSockets. A round waits for four of five clients. Leaving the `async with` cancels the fifth request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 

@@ -5,8 +5,6 @@ mean squared distance of the models from their mean. It stays smaller if the gra
 takes 50 ms and training takes time too, but the simulation does not wait for either.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import torch

@@ -7,8 +7,6 @@ equations. On a torus, node 0 receives the models of its four neighbours directl
 sums, and cannot compute any single model.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """Sends a request and its reply between two nodes, over an encrypted WebSocket on this host."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl import Message, Node, Peer, Request

@@ -4,8 +4,6 @@ Hierarchical averaging (Liu et al., ICC 2020, https://arxiv.org/abs/1905.06641) 
 a star with as many client rounds, both on virtual time. The clients have the same role in both.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

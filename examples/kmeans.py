@@ -4,8 +4,6 @@ The centers are the same as if k-means had all points together. Sums still revea
 center has only one point of a node, its sum is that point.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -5,8 +5,6 @@ thread. Paste the body of each `# %%` cell below into a cell, without the indent
 answer, send pings and reconnect. `python -m asyncio` is a notebook for the terminal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -6,8 +6,6 @@ https://arxiv.org/abs/2201.03172. Each round begins where the last movement of t
     p2pfl simulate digits --course.name ./own_algorithm.py:FEDACG --course.ahead 0.5
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

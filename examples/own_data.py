@@ -5,8 +5,6 @@
 The same works on hosts. With partition.scheme = "own", each host calls its own function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

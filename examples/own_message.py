@@ -4,8 +4,6 @@ Every client reports its battery to the server while FedAvg's built-in `Trainer`
 role `Server` and a `Dashboard`. The two pairs of roles share a node and its links, and do not know each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

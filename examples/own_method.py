@@ -6,8 +6,6 @@ Run this file, or name the method in a course on your own table:
     p2pfl simulate course.toml --course.column age
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ Four hospitals predict from age, blood pressure and smoking who falls ill. A cou
 course can be built in Python as well. A TOML file, or `course.json` in a run folder, says the same.
 """
 
-from __future__ import annotations
-
 import csv
 import random
 from pathlib import Path

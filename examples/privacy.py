@@ -7,8 +7,6 @@ sum hides which client an update comes from. But a sum of so few clients still s
 representatives, and attacks your own course.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A handler that sends has to wait if its peer is slow. Handlers that send to each
 So this handler only puts a rumour into a queue, and `run` sends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -4,8 +4,6 @@ Each example is a dict. `forward` gets its fields by name, padded for each batch
 loss and the metrics leave the padding out. A word's tag depends on the word before it, so the model needs the order.
 """
 
-from __future__ import annotations
-
 import random
 
 import torch

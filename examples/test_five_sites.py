@@ -7,8 +7,6 @@ Each site moves the model to its own target, so the global model tells which sit
 left out; otherwise the others would wait for a site that is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Votes among five nodes. The result is known as soon as a majority agrees, without waiting for a sleeping node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

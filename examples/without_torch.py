@@ -5,8 +5,6 @@ own examples, and loads neither torch nor any part of p2pfl that needs it. The p
 clients: the site receives a model, and sends back the result of its function. Masks need torch, hence `--unmasked`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Runs the command `p2pfl` as `python -m p2pfl`, for when it is not on the PATH."""
 
-from __future__ import annotations
-
 from p2pfl.cli.main import run
 
 if __name__ == "__main__":

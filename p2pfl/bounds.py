@@ -9,8 +9,6 @@ Traceback (most recent call last):
 p2pfl.errors.ConfigError: walk.steps is 0; it must be at least 1
 """
 
-from __future__ import annotations
-
 import math
 from annotationlib import Format, get_annotations
 from collections.abc import Collection

@@ -50,8 +50,6 @@ P2pflError
     └── TrainingDiverged      a training has given NaN or infinite numbers
 """
 
-from __future__ import annotations
-
 import errno
 import shlex
 from collections.abc import Callable, Iterable, Iterator

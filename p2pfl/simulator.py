@@ -1,7 +1,5 @@
 """`p2pfl.simulate`: simulates a course or a script, for a program or a notebook."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial

@@ -4,8 +4,6 @@ Files may have any encoding in which people save them. The text of peers is clea
 shown. So it is safe to print in a terminal, a log, a table of `rich` or a spreadsheet.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Async tests run on virtual time, except those that use real sockets, which run one after the other."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import gc

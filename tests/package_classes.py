@@ -1,7 +1,5 @@
 """All classes of the package, for tests that must notice a new one."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Iterator

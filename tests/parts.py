@@ -4,8 +4,6 @@ The quick part has the tests without a mark, and the first case of each test tha
 and then the chosen tests of the slow part: all but those that are marked `costly`.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter

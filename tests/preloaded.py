@@ -8,8 +8,6 @@ Python, such as `-W error`.
 Other commands start as usual, and so do all on other systems than Linux.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import json

@@ -3,7 +3,7 @@
 It runs before anything is installed, and also under the Python 3.9 that comes with macOS.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID251 - for Python 3.9
 
 import platform
 import sys

@@ -20,8 +20,6 @@ and privacy:
     coverage run --branch --include='p2pfl/group/*' -m pytest -m 'not (full or costly)' tests/group
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable

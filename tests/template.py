@@ -4,8 +4,6 @@ Its arguments are the libraries, and its stdin is a socket. Each packet there is
 standard streams. The answer is the id of the new process.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Streaming reducers: updates go in as they arrive, one vector comes out."""
 
-from __future__ import annotations
-
 from p2pfl.aggregators.own_rule import needs
 
 __all__ = ["needs"]

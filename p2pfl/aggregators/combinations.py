@@ -9,8 +9,6 @@ Krum sums squared distances to the n - f - 2 nearest others, as in its paper. So
 more, distances that are not squared, or one choice for each layer. They choose other updates in one case of six.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -7,8 +7,6 @@ Rates", ICML 2018, https://arxiv.org/abs/1803.01498; the mean around the median 
 "Generalized Byzantine-tolerant SGD", 2018, https://arxiv.org/abs/1802.10116.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 __all__ = ["mean_around_median", "median", "trimmed_mean"]

@@ -1,7 +1,5 @@
 """The weighted mean, in place, with the same bits in whatever order the updates arrive."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 
 import torch

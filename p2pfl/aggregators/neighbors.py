@@ -5,8 +5,6 @@ differences to it. `f` is the number of neighbours that may be malicious. A rule
 `norm` and `progress` that it has parameters for.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

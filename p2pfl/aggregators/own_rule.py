@@ -9,8 +9,6 @@ A rule gets those of these arguments that it has parameters for, and must have o
 - `f`: `course.robust.byzantine`; `radius`: `course.robust.radius`; `seed`: another number in each round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self

@@ -3,8 +3,6 @@
 Functions take inner products as in combinations.py, and return a matrix (m, n) with a row for each new update.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """The base of all reducers: updates are processed in the order of their ranks, in whatever order they arrive."""
 
-from __future__ import annotations
-
 import math
 import threading
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Applies a robust rule, and the preparations before it, to updates of which some may be malicious."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
 import torch

@@ -3,8 +3,6 @@
 Every course file is read with this module, so importing it must not load torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any

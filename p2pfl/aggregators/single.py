@@ -1,7 +1,5 @@
 """A reducer that keeps the updates apart, for servers that look at each one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The table [course.robust] of a course file, as plain values: the defence against malicious updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from p2pfl.aggregators.own_rule import OwnRule

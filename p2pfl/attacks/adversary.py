@@ -5,8 +5,6 @@ clients' updates, it computes them by training on their examples: an update depe
 Control variates and optimizer states are known only to their owners, so the attacker does without them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable, Sequence

@@ -6,8 +6,6 @@ gradient ascent by the global attacker. Deviation: all suspects are pushed at th
 their loss is again after each round, while the paper trains a classifier on many more features.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -5,8 +5,6 @@ They use the real protocol with real clients, which should refuse to take part.
     course = usurped(FEDAVG, InconsistentServer)     # a course like any other, for a simulation
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Gradients for attackers: of guessed examples, or derived from an update that was seen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ and reveal more. Deviation: total variation keeps the images smooth. The attack 
 single person.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Reconstructs examples from their gradient, by searching for examples that give the same gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

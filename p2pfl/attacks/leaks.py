@@ -1,7 +1,5 @@
 """Information that a gradient reveals without any search: a linear layer's input, and the label of a single example."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 __all__ = ["label", "layer_input"]

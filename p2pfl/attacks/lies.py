@@ -4,8 +4,6 @@ A liar runs the roles of an honest node, with some of their methods replaced. So
 algorithms do not know about lies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import ClassVar

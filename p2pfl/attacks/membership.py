@@ -6,8 +6,6 @@ Connection to Overfitting", CSF 2018, https://arxiv.org/abs/1709.01604.
 Scores are higher for members. `auc` in scores.py measures their quality.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional

@@ -1,7 +1,5 @@
 """Poisoned examples for attackers. Each attacker has its part of a poisoned copy of the data set."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

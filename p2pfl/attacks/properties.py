@@ -6,8 +6,6 @@ its own examples, with and without the property, and trains a classifier on them
 regression in closed form, on updates of length one, instead of a random forest.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

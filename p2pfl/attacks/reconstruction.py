@@ -5,8 +5,6 @@ Mrini, E. Cyffers, A. Bellet: "Privacy Attacks in Decentralized Learning", ICML 
 the attack on gossip averaging: solve this linear system. Noise prevents it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

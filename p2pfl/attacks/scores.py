@@ -1,7 +1,5 @@
 """Measures the success of attacks: the quality of reconstructions, and the separation of members from others."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

@@ -10,8 +10,6 @@
 Deviation of the last three: they are strong enough to be seen, so that small models learn them.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

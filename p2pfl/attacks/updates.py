@@ -4,8 +4,6 @@ The updates are the rows of a table (clients, numbers), float64: the change of t
 (numbers,), is the update that every attacker sends. Functions that need few updates also work with one.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """Attacks by the parties of a vertical course, on what they receive while they keep to the protocol."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.learn.columns.block_logistic import Floats

@@ -3,8 +3,6 @@
 These are the messages on its links in the real protocol, so an attack on them is an attack on the real course.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfl.link.memory.network import MemoryLink

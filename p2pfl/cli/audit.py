@@ -1,7 +1,5 @@
 """The command `p2pfl audit`: shows what a curious server or neighbour recovers in a simulation of a course."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from pathlib import Path

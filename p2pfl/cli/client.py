@@ -3,8 +3,6 @@
 It does not need torch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Describes one training example as the model gets it, for `p2pfl data show`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The command `p2pfl emulator`: writes the part of a language model that sites get for offsite tuning."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

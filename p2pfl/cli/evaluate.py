@@ -1,7 +1,5 @@
 """The command `p2pfl evaluate`: measures the final model of a run on labelled data."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The command `p2pfl export`: writes the final model of a run, with its preparation, for other programs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

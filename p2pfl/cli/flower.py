@@ -1,7 +1,5 @@
 """The command `p2pfl flower`: runs a whole Flower app, in one process or on hosts. It does not need torch."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass, field

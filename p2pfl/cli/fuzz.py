@@ -3,8 +3,6 @@
 Each seed is one run on virtual time with a tiny model; see Trial. A failure can be repeated with its seed.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

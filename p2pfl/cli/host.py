@@ -1,7 +1,5 @@
 """The commands `p2pfl host` and `p2pfl join`: nodes with the defaults of a hub, and with those of an invitation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.course.config import Config

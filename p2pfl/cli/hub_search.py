@@ -1,7 +1,5 @@
 """The option --over of `p2pfl host`: a search for settings, with one run on all hosts for each trial."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace

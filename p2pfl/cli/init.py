@@ -1,7 +1,5 @@
 """The command `p2pfl init`, which writes a course file that fits the user's data."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

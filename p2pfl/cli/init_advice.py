@@ -1,7 +1,5 @@
 """The output of `p2pfl init`: notes on the course, and the next commands."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path

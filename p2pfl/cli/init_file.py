@@ -1,7 +1,5 @@
 """The text of the course file that `p2pfl init` writes."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tries the proposals of `p2pfl init` on the data: leaves out those that are refused, and adds sizes that suit it."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

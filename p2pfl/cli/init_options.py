@@ -1,7 +1,5 @@
 """The command line of `p2pfl init`: its own options, and every setting of a course."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The settings that `p2pfl init` proposes for the user's data and algorithm, each with its reason."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace

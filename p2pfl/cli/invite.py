@@ -1,7 +1,5 @@
 """The commands `p2pfl invite` and `p2pfl remove`, which admit sites to a course and put them out again."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """The commands `p2pfl key`, which makes a network key, and `p2pfl id`, which shows or renews a node's identity."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command `p2pfl launch`: tries a script as several processes on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The command `p2pfl leave-out`: lets a run go on without a site. The running node reads the files it writes."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

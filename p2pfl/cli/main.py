@@ -1,7 +1,5 @@
 """The command `p2pfl`. Each subcommand loads only what it needs."""
 
-from __future__ import annotations
-
 import codecs
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Finds the records that the rule on absences keeps in a folder: of peers, of a star, of a course or of a job."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

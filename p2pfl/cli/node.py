@@ -1,7 +1,5 @@
 """The command `p2pfl node`. `p2pfl host` and `p2pfl join` run it with other defaults."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path

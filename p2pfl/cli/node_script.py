@@ -1,7 +1,5 @@
 """The command `p2pfl node SCRIPT.py`: runs a script on this host, with the options as its environment variables."""
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The command `p2pfl predict`: applies the final model of a run to new data, and writes a CSV file."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field, replace
 from pathlib import Path

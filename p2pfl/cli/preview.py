@@ -1,7 +1,5 @@
 """The commands `p2pfl data`, which shows how data are read and divided, and `p2pfl check`, which checks a course."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The command `p2pfl relay`: a node that forwards encrypted bytes and introduces peers, and is not a member."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """The command `p2pfl report`: compares runs, or writes the document about one. Needs no torch."""
 
-from __future__ import annotations
-
 import csv
 import io
 import sys

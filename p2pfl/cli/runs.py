@@ -1,7 +1,5 @@
 """The command `p2pfl runs`: lists the runs of a folder, and removes old ones."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

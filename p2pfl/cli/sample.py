@@ -1,7 +1,5 @@
 """The command `p2pfl sample`: writes a table of made-up patients, or one of real penguins."""
 
-from __future__ import annotations
-
 import random
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The command `p2pfl serve`: a site or an analyst that stays online."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command `p2pfl simulate`: runs a course file in one process, and writes a run folder with a report."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The command `p2pfl simulate SCRIPT.py`: runs a script as all members of a group, and writes a run folder."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """The command `p2pfl status`: shows how the run of a node stands, by its address or its run folder."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncGenerator

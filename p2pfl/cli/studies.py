@@ -1,7 +1,5 @@
 """The commands that talk to the service of this folder: `sites`, `submit`, `jobs` and `publish`."""
 
-from __future__ import annotations
-
 import textwrap
 from dataclasses import dataclass, field
 from pathlib import Path

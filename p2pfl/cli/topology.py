@@ -1,7 +1,5 @@
 """The command `p2pfl topology`: shows and draws a topology before a course runs on it. Needs no torch."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path

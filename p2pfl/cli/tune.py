@@ -1,7 +1,5 @@
 """The command `p2pfl tune`: simulates a course with many settings, and writes a course file with the best ones."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Options of `p2pfl tune`, and the search plan made from them: the number of trials and rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """The command `p2pfl view`: shows stored runs on the live page. Needs no torch."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

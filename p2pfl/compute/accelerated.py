@@ -1,7 +1,5 @@
 """Runs the jobs of another compute on an accelerator."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

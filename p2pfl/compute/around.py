@@ -1,7 +1,5 @@
 """Computes that wrap another one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

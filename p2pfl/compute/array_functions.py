@@ -23,8 +23,6 @@ for. It returns loss, accuracy (or None) and the number of examples; or the numb
 The node's event loop awaits a coroutine function, which must seed what it draws itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

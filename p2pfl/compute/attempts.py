@@ -1,7 +1,5 @@
 """Records which seats never finish a training, so that their run does not count as a success."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

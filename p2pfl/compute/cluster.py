@@ -1,7 +1,5 @@
 """Runs jobs on a Ray cluster. Models, data and vectors that many jobs share are sent to the cluster only once."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

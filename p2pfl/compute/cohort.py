@@ -1,7 +1,5 @@
 """Trains many clients in one batched computation, on the event loop itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

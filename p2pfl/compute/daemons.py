@@ -1,7 +1,5 @@
 """Threads that do not keep a process from ending. This module does not need torch."""
 
-from __future__ import annotations
-
 import multiprocessing
 import queue
 import re

@@ -10,8 +10,6 @@
 | a thread that is using a model | works if it is made between two uses |
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Models and data are in memory at the time of the fork, so the process shares the
 pipe transfers numbers and features. Models' vectors and row numbers are in shared memory. Nothing is pickled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """Runs jobs on the event loop itself. This is the simplest way, and blocks the loop."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

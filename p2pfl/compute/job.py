@@ -1,7 +1,5 @@
 """Jobs, which are pure functions with their arguments, and the interface of the computes that run them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

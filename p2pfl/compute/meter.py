@@ -1,7 +1,5 @@
 """Counts the floating-point operations of training."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

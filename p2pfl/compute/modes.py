@@ -1,7 +1,5 @@
 """Suspends the modes that a caller has set for torch on its thread. This file does not load torch."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

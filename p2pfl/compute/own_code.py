@@ -1,7 +1,5 @@
 """Runs the jobs of a seat with the site's own code, which has the model and the data."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

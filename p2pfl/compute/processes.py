@@ -1,7 +1,5 @@
 """Runs jobs in worker processes with one thread each. They are forks where those work, else new interpreters."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A worker that shares no memory with its parent, and the form in which models, data and jobs are sent to it."""
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Shared memory for tensors, which a process shares with its forked children."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

@@ -3,8 +3,6 @@
 torch's own way keeps a file open for each tensor, and a large model has more tensors than a process may have files.
 """
 
-from __future__ import annotations
-
 import io
 import mmap
 import os

@@ -4,8 +4,6 @@ CUDA cannot be used in a fork of a process that has touched it, and any backward
 new interpreters. Each gets a model or a data set once, through a private pipe. They share frozen weights.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import threading

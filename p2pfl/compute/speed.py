@@ -1,7 +1,5 @@
 """Trains for a limited time: as many batches as a device can process in it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """Runs jobs in threads, so that the event loop stays free for links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextvars import copy_context

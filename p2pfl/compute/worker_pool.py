@@ -1,7 +1,5 @@
 """Distributes jobs among workers in other processes, and repeats the jobs of workers that have died."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import signal

@@ -1,7 +1,5 @@
 """The actions that the consensus asks of its driver; see consensus/consensus.py."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import NamedTuple

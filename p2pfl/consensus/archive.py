@@ -4,8 +4,6 @@ The holder answers from its folder, so it needs no seat in that run, and may be 
 the round like any other: by the signatures of a quorum, and by the chain of voters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection

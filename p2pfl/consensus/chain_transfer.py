@@ -1,7 +1,5 @@
 """Hands the chain of voters to a member that has missed rounds, in pages that fit into a message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

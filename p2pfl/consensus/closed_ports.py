@@ -1,7 +1,5 @@
 """Tells all hosts what to do if a run cannot begin because too many of them have no open port."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

@@ -30,8 +30,6 @@ nothing to a candidate that knows fewer rounds, or while it has a leader; and vo
 Deviations: the first term belongs to the first seat, without an election, and may add many voters at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping

@@ -8,8 +8,6 @@ A leader uses it like this:
     certificate = await consensus.propose(node, aggregate_hash, state)   # committed; or Deposed
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

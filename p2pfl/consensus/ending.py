@@ -1,7 +1,5 @@
 """The end of a course among peers. Each peer tells all others, since the leader may die before it has told them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

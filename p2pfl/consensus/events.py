@@ -1,7 +1,5 @@
 """The events of elections. Observers import them without the messages of voters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ A bidder withdraws for a better one, so a split vote resolves itself. If it dies
 because it may have founded a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal

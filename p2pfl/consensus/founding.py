@@ -1,7 +1,5 @@
 """The role with which hosts that share a list of addresses agree on one founder. `FounderVote` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Mapping

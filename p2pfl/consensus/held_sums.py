@@ -13,8 +13,6 @@ A large sum gives its memory to that result; see sums/sliced/space.py. From then
 member checks any leader's state against it, and gives it to the next leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Finds out which hosts a member knows, from its own list and its own links; see sums/known_hosts.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The list of addresses that all hosts of a group are given, and the identities that have answered there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The members of a run as a node's table and links show them, in the terms of the consensus."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 All messages are requests: a node that has not started its roles refuses a request, but is not blamed for that.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.consensus.voter import Refusal

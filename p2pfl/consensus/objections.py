@@ -4,8 +4,6 @@ One refusal proves nothing, since the member that refuses may be the one that co
 decides: a leader gives way once the voters that are left are no quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

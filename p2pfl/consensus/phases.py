@@ -1,7 +1,5 @@
 """The state of a member while it looks for a leader, campaigns or leads. A restart forgets all of it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

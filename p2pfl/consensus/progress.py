@@ -4,8 +4,6 @@ A leader whose event loop still runs watches its own work, since only it knows w
 whose loop is frozen is silent, and each follower ends its link. Either way, consensus.py elects another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

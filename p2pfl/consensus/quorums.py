@@ -1,7 +1,5 @@
 """Quorums of voters, and their signatures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ would have refused a lower term than any that was won with the forgotten promise
 An open group needs none of this: it votes the voter out, and gives it a new seat.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

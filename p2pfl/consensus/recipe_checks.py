@@ -1,7 +1,5 @@
 """A member's check of the leader's recipe, against what it knew of the sum before the masks came off."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, mask_key, public_of

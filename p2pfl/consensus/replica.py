@@ -7,8 +7,6 @@ does not follow from the committed one is not signed; see objections.py and witn
 has committed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection

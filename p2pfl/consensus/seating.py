@@ -1,7 +1,5 @@
 """The changes of seats and voters that a leader writes into its certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compares the settings that the hosts of a group must share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pfl.text import plain

@@ -1,7 +1,5 @@
 """A state with the hashes that name it and its tensors; replica.py keeps and exchanges such states."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ owners also send them straight to their neighbours. A member puts its request to
 only if it has the hash of the leader's own. Otherwise it fetches that one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The requests of the consensus that grow with the group, because a certificate lists its members."""
 
-from __future__ import annotations
-
 from p2pfl.consensus.messages import Endorse, Endorsed, Follow, VoteRequest, VoterState
 from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.wire.message import Request

@@ -1,7 +1,5 @@
 """The voters after one committed round, and those of them that are linked."""
 
-from __future__ import annotations
-
 from p2pfl.consensus.actions import Claim
 from p2pfl.consensus.seating import Lineup
 from p2pfl.formats.votes import seats_in

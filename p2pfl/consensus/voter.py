@@ -1,7 +1,5 @@
 """A voter's promises and endorsements: the state that it saves, and the rules by which that changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

@@ -5,8 +5,6 @@ to those of any later round. For each set of voters, only the last certificate t
 leads from every earlier set to the present one, and a peer that comes and goes does not make the chain longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

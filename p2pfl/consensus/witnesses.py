@@ -7,8 +7,6 @@ The masks come off once more than two thirds of the members have revealed. The l
 the others. So a third of the members sign besides the leader: at least one of them has held the true sum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Builds what a course file describes. Only a course that trains a model loads torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache

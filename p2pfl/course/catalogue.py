@@ -3,8 +3,6 @@
 Each is imported at its first use, as all together take half a second. Their names and entries need no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from importlib import import_module

@@ -1,8 +1,6 @@
 """Options that choose where training runs: on a thread, in processes, or on a Ray cluster."""
 # ruff: noqa: PLC0415 - a backend is loaded when it is chosen, because most load torch
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A course as one frozen value, `Config`. It is made from tables, with every mistake named, and turned into them."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import math

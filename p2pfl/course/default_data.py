@@ -1,7 +1,5 @@
 """A simulation whose course names no data uses the digits. With a model of the user's, it says so."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pfl.course.config import Config

@@ -1,7 +1,5 @@
 """Finds a course file, and reads its tables as they are written. That of a run gets the newest format."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path

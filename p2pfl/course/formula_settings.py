@@ -1,7 +1,5 @@
 """Fills in the settings that course.formula stands for. Doing so again changes nothing."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from functools import reduce
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets the seed that is given to a simulation draw its random graph too."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 Nothing here needs torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Mapping

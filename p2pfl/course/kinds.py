@@ -1,7 +1,5 @@
 """The kinds of courses. Other code asks a kind for a property, and never which kind it is."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Command lines with a course file. Every setting of the course is an option, whose default is the file's value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from pathlib import Path

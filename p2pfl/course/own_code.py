@@ -1,7 +1,5 @@
 """The courses in which a site can train with its own code, which p2pfl cannot look into. Nothing here needs torch."""
 
-from __future__ import annotations
-
 from p2pfl.course.catalogue import entry_of
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError

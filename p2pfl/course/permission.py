@@ -1,7 +1,5 @@
 """Checks that a course makes this host import, open or download only what its user has allowed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Privacy budgets of a course: the plan of each seat, its ledger, and warnings about noise that will not work."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

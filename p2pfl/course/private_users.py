@@ -1,7 +1,5 @@
 """Keeps the vectors of users at their sites by default, where each site has its own file of ratings."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import Any
 

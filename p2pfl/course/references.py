@@ -6,8 +6,6 @@ A field that is in neither table needs the user's permission, too, unless its ty
 Everything here takes a course as nested tables, because reading them as a `Config` imports the course's algorithm.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import os

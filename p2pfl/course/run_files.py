@@ -1,7 +1,5 @@
 """The names of the files in a run folder, which stores a course and its results, and the hosts' own settings."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any

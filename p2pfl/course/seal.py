@@ -4,8 +4,6 @@ The seal is a keyed hash, and its key is in the user's data folder. So nobody wh
 sealed folder may be copied or renamed. It covers the working folder, because import paths are relative to that.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import os

@@ -3,8 +3,6 @@
 Each site derives it itself. It imports neither torch nor the algorithm, so its tables may come from any peer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """The table [topology] of a course file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pfl.crypto.identity import is_peer_id

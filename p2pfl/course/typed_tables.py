@@ -1,7 +1,5 @@
 """Converts the tables of a course file to their types, and names each mistake with its field."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import re

@@ -11,8 +11,6 @@ Paillier's: that powers with short exponents cannot be told from others without 
 logarithms of this size can be found, for which the best general methods take 2^132 steps.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

@@ -4,8 +4,6 @@ This module calls libsodium below PyNaCl's wrapper, which creates a zero-filled 
 up to three times as long as the stream itself.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -4,8 +4,6 @@ A hash would not do, since one can try all values of a few counts. Here the secr
 Diffie-Hellman exchange, as in SPEKE. The keys agree only for equal secrets, so each exchange checks a single guess.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from nacl import bindings

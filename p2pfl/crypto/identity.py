@@ -1,7 +1,5 @@
 """Identities of nodes: Ed25519 keys whose hash is the peer id. Also the shared key of a closed network."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -9,8 +9,6 @@ A node that sees only points learns the number of names. Both sides must follow 
 possible names on its list learns which of them the other one has.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable
 

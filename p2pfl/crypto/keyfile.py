@@ -1,7 +1,5 @@
 """Reads and writes secret files. They are written completely or not at all, and only their owner can read them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

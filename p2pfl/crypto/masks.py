@@ -4,8 +4,6 @@ Two nodes get the same masks only if they agree on the session, the model and th
 from all of these (see `Binding`). A chunk has 2^16 entries.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from dataclasses import dataclass

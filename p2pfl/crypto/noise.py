@@ -6,8 +6,6 @@ methods and variables have the names of the specification (section 5), so that y
 addition: a payload may be a function of the handshake hash before the payload. With it, an identity signs its session.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

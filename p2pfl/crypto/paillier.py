@@ -15,8 +15,6 @@ requests at once. Decryption is blinded, so that powers are computed only of num
 erased from memory.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

@@ -8,8 +8,6 @@ All arithmetic is modulo a prime, by default 2^255 - 19. The time of operations 
 values, so create and combine shares only where nobody can measure the time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

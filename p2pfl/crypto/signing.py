@@ -1,7 +1,5 @@
 """Signatures of nodes that others can check later, without a link to the signer."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import os

@@ -1,7 +1,5 @@
 """The record of what is changed in a table before a model or a method sees it. Nothing here needs torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Literal

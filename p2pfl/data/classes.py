@@ -1,7 +1,5 @@
 """Unites the classes of several sites in one order. Nothing here needs torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 

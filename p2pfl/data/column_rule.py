@@ -1,7 +1,5 @@
 """A column's entry in a data dictionary: how each of its cells is read, whatever the other cells hold."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Finds what expressions take each column for: numbers, dates or texts. It looks at no cell."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A record of what a reader has made of the user's arrays, so that a module of the user can get them as they were."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 __all__ = ["Conversions"]

@@ -1,7 +1,5 @@
 """Data sets and the clients' parts of them: tensors and indices, so that nothing is copied for each client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, NamedTuple, Protocol

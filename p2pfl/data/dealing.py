@@ -4,8 +4,6 @@ They depend only on the labels and on a numpy Generator that is seeded by the co
 on the parts of all clients without exchanging a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Descriptions of how each column of a table was read, for `p2pfl data show` and for the start of a run."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections import Counter
 from collections.abc import Sequence

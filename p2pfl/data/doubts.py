@@ -1,7 +1,5 @@
 """Doubts about a column that a site's user must settle before it is used, and the lines that settle them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Draws that follow from a key, so that they are the same at every site. Needs no torch."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Makes data from several sources compatible: the same features, classes, scale, and values for missing cells."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

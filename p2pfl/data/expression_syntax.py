@@ -3,8 +3,6 @@
 A spelling of R has R's meaning, or is refused with one that has. Lists in [square brackets] are not R's.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

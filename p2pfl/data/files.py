@@ -1,7 +1,5 @@
 """Readers of array files. Sizes are checked before anything is allocated, and nothing is unpickled."""
 
-from __future__ import annotations
-
 import math
 import re
 import string

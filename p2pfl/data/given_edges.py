@@ -1,7 +1,5 @@
 """The edges of a graph as its source gives them: with their directions, loops, repeats and values."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 It gives no meaning to anything. The text may come from a peer, so its length and its depth have limits.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from itertools import accumulate

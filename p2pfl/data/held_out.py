@@ -1,7 +1,5 @@
 """Decides which rows are held out, in every kind of course. Rows that belong together stay on one side. No torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Tells from the name of a column whether it has ids, and whose. No cell is read, so all sites agree."""
 
-from __future__ import annotations
-
 import re
 
 __all__ = ["FEWEST_PATIENTS", "MAYBE_PERSON", "OF_PERSON", "names_patients", "words_of"]

@@ -3,8 +3,6 @@
 A run stores its vocabulary, so that a thing keeps its row when a file is sorted, grows or shrinks. No torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """Makes a data set of what the user's own code gives: arrays, data frames, a torch `Dataset`, or batches."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A description follows only from values that `min_rows` persons share. It never tells whether a rarer one occurs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal

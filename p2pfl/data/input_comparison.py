@@ -1,7 +1,5 @@
 """Compares the columns that the sites' expressions read. `sex == 'Male'` is false, without any error, for M."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import combinations, permutations

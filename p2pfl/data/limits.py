@@ -4,8 +4,6 @@ A few bytes can stand for gigabytes: by compression, by references, or by a head
 size of the content first, and compare it with the file's `SizeLimit`.
 """
 
-from __future__ import annotations
-
 import gzip
 import sys
 import zlib

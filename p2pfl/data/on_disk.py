@@ -1,7 +1,5 @@
 """Tensors that may be larger than memory: they are in temporary files, and the kernel loads the parts in use."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Divides a data set into the shards of clients, by a scheme of dealing.py or by `bootstrap`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Counts the persons behind rows, and keeps the rows of each person together. A person is a key; see `data.person`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 Simulations and hosts use the same functions, and the sums are exact. So both get the same bytes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The users and items of ratings: which a site may name to others, and which row each has in a model. No torch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

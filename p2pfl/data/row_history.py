@@ -1,7 +1,5 @@
 """What a run has done with each row so far, so that a changed table leaks no training row into a test. No torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """Scales features that are far from 1, by a mean and a divisor for each. All hosts of a course use the same ones."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

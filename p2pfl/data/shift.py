@@ -1,7 +1,5 @@
 """Shifts between clients: the same kind of data, but measured differently, or with other names for the classes."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

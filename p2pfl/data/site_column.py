@@ -1,7 +1,5 @@
 """One column of a site as float64 numbers or as categories, with missing cells kept."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """The rows of one site as columns of float64 numbers or of categories, with missing cells kept."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Turns texts into rows of tokens, by the tokenizer of a pretrained model."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Changes a party's columns of numbers by `data.transform`. The party fits the changes to its own training rows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Notes that name the files, fields and settings which a reader does not use. All readers word them alike."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A placeholder stands for a withheld value, so that all hosts still build the same model. Values are in sorted order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby

@@ -5,8 +5,6 @@ format 6 on also newer ones that had their default. A setting that is still miss
 whoever changes a default adds the former one to `_with_missing_settings`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

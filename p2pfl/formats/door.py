@@ -8,8 +8,6 @@ damaged, and must finish its job after a kill between any two of its changes. Wh
 cannot be rewritten: the modules of this folder convert that whenever it is parsed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

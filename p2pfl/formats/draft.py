@@ -1,7 +1,5 @@
 """A folder as it will be once its migration is saved."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Format 5 names no format, and has no `facts/` of its results. Format 6 has no ta
 up to format 10 they were stored without them again. Up to format 11, a result says which line of a script has made it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Migrates the folders of scripts. group_states.py converts what a group among peers has named by its hash."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

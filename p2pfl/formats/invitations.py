@@ -1,7 +1,5 @@
 """Reads the invitations of earlier releases, which users have passed on and nobody can rewrite."""
 
-from __future__ import annotations
-
 from p2pfl.node.credentials.invitation import Invitation
 
 __all__ = ["names_only_inviter"]

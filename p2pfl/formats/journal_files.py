@@ -4,8 +4,6 @@ States in formats 1 to 4 name no format, and have no data about them. A promise 
 held state has the state's hash in its name. The journal reads all that as it is, and replaces it with its next write.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any

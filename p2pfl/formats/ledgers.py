@@ -4,8 +4,6 @@ That format has a ledger for each part of the data, usually in the working folde
 so its charges count for every body of data that is charged from that folder.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

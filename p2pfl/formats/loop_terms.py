@@ -1,7 +1,5 @@
 """Reads the terms with which a script's loop has begun. Only the script's model can tell what they stand for."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
 

@@ -4,8 +4,6 @@ Peers sign the state of an elected server, and only its role knows what a missin
 converters are called by the `resume` of their role, and leave the file as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Migrates the folders of standing sites, their signed jobs, and the states of vertical parties."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

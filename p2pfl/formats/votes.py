@@ -5,8 +5,6 @@ must accept it again, although it lacks what today's voters check. Each exceptio
 the run's name, so no member can claim it in a run that has begun in a newer format.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container
 

@@ -1,7 +1,5 @@
 """Refuses a group with more sites than a masked sum can have."""
 
-from __future__ import annotations
-
 from p2pfl.errors import require
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 

@@ -3,8 +3,6 @@
 Each signed statement is a file that never changes, so several processes can add some without a lock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterable

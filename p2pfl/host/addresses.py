@@ -1,7 +1,5 @@
 """The addresses that a host is given: its own, and those at which it finds others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.link.address import is_loopback, parse_address

@@ -4,8 +4,6 @@ A node announces one name for each of its addresses: random bytes, its port, and
 counts only if it comes from that address. So a stranger can neither make one nor replay it from its own host.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -8,8 +8,6 @@ A word begins with the time of the start, and a process signs only later words. 
 two peers meet them in different orders.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

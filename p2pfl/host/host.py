@@ -3,8 +3,6 @@
 It installs no signal handler, prints nothing and writes no file. Its callers do that, where they have to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

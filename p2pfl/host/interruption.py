@@ -1,7 +1,5 @@
 """Ends a block with an error that a background task has found."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

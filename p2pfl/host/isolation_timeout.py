@@ -1,7 +1,5 @@
 """Stops a node with exit code 75 after too long without any peer, so that a service manager can react."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.errors import PeersLost

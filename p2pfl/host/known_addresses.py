@@ -1,7 +1,5 @@
 """Remembers the addresses of a run's other nodes, so that a restarted host finds them again."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping

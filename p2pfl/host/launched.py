@@ -1,7 +1,5 @@
 """The environment variables that `p2pfl launch` gives to each script."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

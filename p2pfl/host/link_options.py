@@ -1,7 +1,5 @@
 """Options for identity, trust and network that all connecting commands share, and the transport made from them."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds the port and the address of a node in a list of peers that all hosts share."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection, Sequence

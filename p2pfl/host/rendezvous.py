@@ -1,7 +1,5 @@
 """Keeps a host's links to dedicated relays, and finds the other members of its network there or on the LAN."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial

@@ -1,7 +1,5 @@
 """Decides who can read the pages of a node: its options, and the file with its token."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from dataclasses import dataclass

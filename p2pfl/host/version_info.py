@@ -1,7 +1,5 @@
 """The software versions of this host, which other nodes compare with theirs."""
 
-from __future__ import annotations
-
 import platform
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version

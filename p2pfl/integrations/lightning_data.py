@@ -1,7 +1,5 @@
 """Continues the data of a Lightning trainer at its step. Lightning itself begins them anew, also after a checkpoint."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

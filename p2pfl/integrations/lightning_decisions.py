@@ -1,7 +1,5 @@
 """Lets the monitors of a Lightning trainer decide by one pooled score in each round, and restores its callbacks."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence

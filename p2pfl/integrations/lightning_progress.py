@@ -1,7 +1,5 @@
 """Reads and moves the counts of a Lightning trainer, and the schedules that follow them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

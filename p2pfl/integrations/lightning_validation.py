@@ -1,7 +1,5 @@
 """Measures the metrics of a Lightning trainer in the middle of its fit, so that they can be pooled."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Divides the steps of a trainer among the rounds of a run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Continues the data of Hugging Face's `Trainer` at its step count, as it does itself only for a checkpoint."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

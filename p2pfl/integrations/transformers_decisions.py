@@ -1,7 +1,5 @@
 """Lets Hugging Face's `Trainer` decide by pooled scores: when to stop, which round is best, and what the rate is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sized
 from copy import copy
 from numbers import Real

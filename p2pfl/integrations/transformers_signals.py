@@ -1,7 +1,5 @@
 """Tells a stop by a signal from a decision to stop. Hugging Face's `Trainer` has one flag for both."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

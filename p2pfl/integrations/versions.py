@@ -1,7 +1,5 @@
 """Refuses a trainer at its start if the callback could not move it on to a later round, as after a restart."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Certificates of rounds: the contributed updates with their hashes, and the hash of the aggregate."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -4,8 +4,6 @@ A state goes over the file of one that is no longer needed, which takes one sync
 their hashes, and leaves out the large ones that another file has. That file then stays as long as they are needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -10,8 +10,6 @@ The names of its files show their purpose:
     training-000012-SEED.safetensors    a training of the 13th round that is under way; see trainings.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

@@ -3,8 +3,6 @@
 On a full disk, lines are lost with a warning, and the run continues. Readers skip damaged lines.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -6,8 +6,6 @@ metrics(round, name, value)
 earlier(seat, peer, rounds, first_round, last_round, weight)    endless courses: totals of deleted contributions
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ All data that p2pfl stores about a run uses this module. Files that the user nam
 compare.html`. Windows has no such modes: there, a file gets the permissions of its folder.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

@@ -1,7 +1,5 @@
 """Records what leaves this host, in sent.jsonl."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

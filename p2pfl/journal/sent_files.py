@@ -10,8 +10,6 @@ crash prevents that, readers take the rest from the files, and the next writer c
 Another program, such as logrotate, may rename sent.jsonl too. The next item then begins a new file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

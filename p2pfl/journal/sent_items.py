@@ -1,7 +1,5 @@
 """The lines of sent.jsonl, and their totals. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby

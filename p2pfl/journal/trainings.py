@@ -3,8 +3,6 @@
 `learn/training/progress.py` writes them. The journal deletes them once the result of the round is saved.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ older than the last reply. So a promise is *mirrored*: once it is synced, it als
 failure may lose that write, so each file has the promise twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds a folder that cannot be written, before a node promises anything that it would have to save there."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

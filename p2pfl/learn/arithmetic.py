@@ -1,7 +1,5 @@
 """Settings that make torch's results reproducible to the bit. They come before anything is computed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

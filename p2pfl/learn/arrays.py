@@ -1,7 +1,5 @@
 """A model's flat vector as numpy arrays, for nodes without torch: this module imports numpy only."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

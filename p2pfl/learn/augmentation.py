@@ -1,7 +1,5 @@
 """Applies `data.augment` to the inputs of a batch; see `Task.augmented`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A model without a module: only a layout and first weights. The sites' own code computes with it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar, NoReturn
 

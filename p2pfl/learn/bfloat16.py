@@ -5,8 +5,6 @@ than 0.2%, in each round again. So a number is rounded up or down at random, and
 from the numbers themselves: equal vectors give equal bytes, on every host and after a restart.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.learn.arrays import Floats

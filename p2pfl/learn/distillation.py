@@ -1,7 +1,5 @@
 """Distillation: a model learns the predictions of others on public examples, whose labels are never used."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The model with which a course begins, as names, shapes and numbers. This module does not need torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pfl.errors import require

@@ -4,8 +4,6 @@ Only torch's own training can handle these. The graph of the loss of one batch s
 that the loss depends on.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ of pretrained models do, and frozen weights keep their type and their size. A fo
 much help as it needs: torch's layers convert their inputs, and autocast joins the types in the module's own code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Imports the user's own code, which a course file names by import path."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib

@@ -4,8 +4,6 @@ The session, the update's key, the secret seed and a script's stored model each 
 Nobody may write to the buffer of such a message, so one pass serves them all for as long as the buffer lives.
 """
 
-from __future__ import annotations
-
 from weakref import ref
 
 import numpy as np

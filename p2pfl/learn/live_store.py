@@ -1,7 +1,5 @@
 """The store that reads a user's `Dataset` anew for every batch, so that its augmentation differs in every step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Memory for large vectors. It comes from p2pfl.wire.memory, as do the buffers of large messages."""
 
-from __future__ import annotations
-
 import logging
 import math
 import mmap

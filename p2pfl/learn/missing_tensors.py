@@ -1,7 +1,5 @@
 """The tensors that the model files of earlier releases lack."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 

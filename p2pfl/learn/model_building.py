@@ -1,7 +1,5 @@
 """Builds the model that a course names, for its data."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Mapping
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """The lock by which threads take turns with the module of a `Model`."""
 
-from __future__ import annotations
-
 import threading
 
 from p2pfl.errors import ConfigError

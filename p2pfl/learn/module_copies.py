@@ -4,8 +4,6 @@
 of the original. It also drops gradient hooks, and leaves the weights of a scripted layer tied to the original's.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Mapping
 from copy import copy, deepcopy

@@ -5,8 +5,6 @@ client, or a result would depend on the clients that trained before. The module'
 each use, like the default ones.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import deque

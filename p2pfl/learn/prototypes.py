@@ -1,7 +1,5 @@
 """Prototypes of classes: points in the space of the inputs of a model's last layer, which are called its features."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 If the process has not loaded torch, as a client that trains with numpy only, torch's generators are left out.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import multiprocessing

@@ -4,8 +4,6 @@ Each class is one table (`[model]`, `[train]`, `[metrics]`) and one group of com
 plain types only, and this module does not import torch.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass, field, replace

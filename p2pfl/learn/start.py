@@ -1,7 +1,5 @@
 """Starts a course from existing weights, which `model.start` names."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Describes a module's state dict to a client that gets only the flat vector. This module does not need torch."""
 
-from __future__ import annotations
-
 import base64
 import math
 import zlib

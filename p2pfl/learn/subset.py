@@ -1,7 +1,5 @@
 """Parts of a model's flat vector: extracts and replaces entries, and freezes some while the others train."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

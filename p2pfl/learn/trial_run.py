@@ -1,7 +1,5 @@
 """Runs a module on one batch, to find its task and to explain why it cannot take the data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace

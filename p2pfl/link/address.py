@@ -1,7 +1,5 @@
 """Parses and formats the addresses of links over sockets."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Ends links to peers that the trust policy no longer admits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

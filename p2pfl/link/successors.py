@@ -4,8 +4,6 @@ Each succession is a file, named after the old peer id, with the new id in it. T
 processes create it, so all nodes that share the folder agree.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

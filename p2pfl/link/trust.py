@@ -4,8 +4,6 @@ A policy is asked once per handshake, after the other end has proven its identit
 sent or read.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

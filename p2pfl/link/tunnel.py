@@ -4,8 +4,6 @@ Each end may send `window` bytes, and one message more, before the other end has
 much it has read. So a slow reader stops its writer, and the messages that wait at the relay are limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

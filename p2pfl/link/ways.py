@@ -1,7 +1,5 @@
 """Addresses of peers behind a relay: "relay:<id of the relay>/<id of the peer>"."""
 
-from __future__ import annotations
-
 __all__ = ["shown", "through", "way"]
 
 _SCHEME = "relay:"

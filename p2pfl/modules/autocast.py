@@ -1,7 +1,5 @@
 """Runs a module under autocast on whichever thread calls it."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

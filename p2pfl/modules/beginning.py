@@ -3,8 +3,6 @@
 The end of a training cannot tell that: near convergence, all healthy training ends where it ended the round before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

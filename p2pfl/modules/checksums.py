@@ -3,8 +3,6 @@
 A tensor's version counter would miss `p.data.lerp_(...)`, and a hash would copy a large base model from its device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache, partial
 from itertools import chain, islice

@@ -3,8 +3,6 @@
 Buffers and metrics are left out: they differ between the ranks of a healthy job.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping
 from typing import Any

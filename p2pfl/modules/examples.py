@@ -3,8 +3,6 @@
 A batch alone can mislead, since a list may hold examples or fields. So its loader is asked too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """Finds the copies of a model that follow its training, such as moving averages and target networks."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ An initialiser runs on a twin of its layer, with a private generator. So it chan
 generators, and its draw tells nothing of the site's own one. A wrong judgement replaces a tensor, but shows none.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Makes one module of a list or a dict of modules, as a GAN has."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

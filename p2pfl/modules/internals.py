@@ -1,7 +1,5 @@
 """The one way to reach torch's private members, which any release may rename or change."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from operator import attrgetter
 from typing import Any

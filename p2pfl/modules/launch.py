@@ -1,7 +1,5 @@
 """Tells whether this process is a rank of a job. This file does not load torch, since a program may do that later."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Sees to it that a training begins at the loaded weights, or says why it has not. It needs no torch."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping

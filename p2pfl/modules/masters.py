@@ -1,7 +1,5 @@
 """Loads DeepSpeed's master weights: the float32 copy that it trains, and writes into the model at each step."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Collection, Iterable

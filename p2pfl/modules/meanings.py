@@ -3,8 +3,6 @@
 Sites that differ in one of them still have equal shapes and hashes, but their mean is useless.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

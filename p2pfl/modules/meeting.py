@@ -1,7 +1,5 @@
 """Finds the other ranks of this site, through the store that torch has set up for the job."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -7,8 +7,6 @@ empties one of them while the device works on the other.
 All functions block until their copies are complete. They use the current stream of the calling thread.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache

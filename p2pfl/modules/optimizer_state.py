@@ -1,7 +1,5 @@
 """The state of a torch optimizer and its schedulers. A setting that the script has changed overrides the saved one."""
 
-from __future__ import annotations
-
 import re
 import warnings
 import weakref

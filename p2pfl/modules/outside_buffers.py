@@ -3,8 +3,6 @@
 Its optimizer knows only its parameters. Without its running statistics, a restart would restore half of it.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Ties the tensors of a state dict to their modules. A tensor does not know its module, so this searches for it."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping
 from itertools import chain

@@ -1,7 +1,5 @@
 """Leads from the plain names of a module's tensors and layers to the paths that torch's own functions take."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, combinations
 

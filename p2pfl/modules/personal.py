@@ -1,7 +1,5 @@
 """Finds the tensors of a model that a script keeps at its site."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Samples a tensor during the first steps after a load. It only reads, and puts nothing into the user's module."""
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ They talk over a gloo group of their own, in host memory. So they work beside NC
 order and the time-outs of the program's collectives alone. All ranks must make the same calls in the same order.
 """
 
-from __future__ import annotations
-
 import builtins
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Torch's checkpoints record a shard as one block, which is wrong for interleaved shards, such as those of packed layers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Finds the `GradScaler` of a loop. Without its scale, a restarted site would skip steps to find it again."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Sequence

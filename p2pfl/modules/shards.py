@@ -1,7 +1,5 @@
 """Reads and writes the part of a tensor that this process has. Of a tensor that is not sharded, that is all of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads and writes the state of optimizers, schedulers, modules and random generators. It does not load torch."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable

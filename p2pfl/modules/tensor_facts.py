@@ -1,7 +1,5 @@
 """Takes a torch tensor apart into plain facts and bytes, and makes it again. A DTensor gives this rank's part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -3,8 +3,6 @@
 torchmetrics is never imported here. A script can have a metric only if it has loaded that library.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ That the weights return to the site's old ones proves nothing: near convergence,
 here therefore looks for a move that only a copy explains. In doubt, it finds nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The base of the modes that watch or change torch's operations."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import MethodType

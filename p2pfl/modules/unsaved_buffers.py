@@ -1,7 +1,5 @@
 """The buffers that a module's state dict leaves out. No global model replaces them."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from p2pfl.modules.names import named_tensors

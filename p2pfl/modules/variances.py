@@ -1,7 +1,5 @@
 """Notices a variance that momentum or rounding has made negative, whatever its name. This file does not need torch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs a node on this host: `python -m p2pfl.node`."""
 
-from __future__ import annotations
-
 import sys
 
 from p2pfl.cli.main import run

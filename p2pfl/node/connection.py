@@ -1,7 +1,5 @@
 """One link to a peer in use: its session, open requests and running handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

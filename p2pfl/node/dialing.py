@@ -1,7 +1,5 @@
 """Keeps links to the wanted peers: dial, wait until the link is lost, pause for a random time, dial again."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Handles messages that arrive: finds the handler, checks and decodes the message, runs the handler, catches errors."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Typed events that a node reports, for any number of listeners, even slow ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Each end may send `window` bytes, and one message more, before the other end rep
 than that waits here for a slow end. A node that sends more breaks the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node for one named run, which uses the identity and the ports of another node; see `run_links`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace

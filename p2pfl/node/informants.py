@@ -8,8 +8,6 @@ This is the lazy push of J. Leitão, J. Pereira, L. Rodrigues: "Epidemic Broadca
 https://doi.org/10.1109/SRDS.2007.27, with one hash in place of the ids of messages.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING

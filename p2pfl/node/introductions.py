@@ -8,8 +8,6 @@ The relay tells each end the address from which it sees the other. So neither en
 relayed link carries all messages until the direct one is up, and stays open until they have arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

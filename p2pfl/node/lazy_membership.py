@@ -9,8 +9,6 @@ links to a node that gossips. From then on its nodes gossip like all others. Eac
 circle when it first needs them, so a program finds the table as if there had always been gossip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 

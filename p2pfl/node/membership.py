@@ -10,8 +10,6 @@ that others passed on. A seat that is `reserved` for a node can be claimed by no
 In an open course among peers, the table is `open`: records are not passed on, and the overlay keeps it small.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 Handlers do not wait for this, because nodes could then block each other forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from contextlib import suppress

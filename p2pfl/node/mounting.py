@@ -1,7 +1,5 @@
 """Mounts a node on a web application: it uses the application's port, and starts and stops with it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping

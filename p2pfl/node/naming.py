@@ -4,8 +4,6 @@ A peer is called by its own name, else by the address under which this host's us
 of its record, and only then by its seat or its id. Nodes in one process, as in a simulation, use no addresses.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from functools import partial

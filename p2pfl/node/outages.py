@@ -4,8 +4,6 @@ Hosts start, die and return at any time, and a node dials them for as long as it
 is named in the line of a wait, and a cause that somebody must mend gets a line of its own, once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

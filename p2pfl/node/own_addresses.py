@@ -4,8 +4,6 @@ The node asks its peers to try the others. A peer that it has dialled calls back
 relayed peer dials them all, which finds the direct way between two nodes behind the same router.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Sequence

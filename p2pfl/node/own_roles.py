@@ -1,7 +1,5 @@
 """The roles that a program adds to a course with `roles=`. They run beside the course's roles, and end with them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

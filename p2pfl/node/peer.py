@@ -1,7 +1,5 @@
 """Another node, as roles see it: send it requests and statements."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable

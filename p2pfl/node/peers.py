@@ -1,7 +1,5 @@
 """The peers that a node knows by id, and the total counts of those that it has forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING

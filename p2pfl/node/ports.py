@@ -1,7 +1,5 @@
 """The ports at which a node listens."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace

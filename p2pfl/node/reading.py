@@ -1,7 +1,5 @@
 """The reader's end of a stream. `streams` has the sender's end and the messages between them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, suppress
 from types import TracebackType

@@ -12,8 +12,6 @@ course's requests. The handshake and the records are those of any other link, so
 A dedicated relay is not a member of the network. Its links have a key of their own, and carry only relay messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Requests to many peers, the same for all or one for each. Replies are given in the order in which they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Runs the tasks of a node's roles side by side, until the first error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Coroutine, Mapping
 from typing import Any

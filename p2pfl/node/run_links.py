@@ -11,8 +11,6 @@ The nodes of a course name no run, and hosts of the command line are among them.
 others by caps that only such nodes have, and a port has one such guest at most.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Protocol

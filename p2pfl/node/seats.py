@@ -1,7 +1,5 @@
 """The seats of nodes, as one of them knows them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import count, takewhile
 

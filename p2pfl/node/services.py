@@ -1,7 +1,5 @@
 """The interface of a node for its own parts, such as dialling, relaying and waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -1,7 +1,5 @@
 """Settings of a node: timeouts, and limits for peers."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Closes the listeners and connections of a node that stops, within a bounded time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reports what a node waits for, again and again, so that a course that makes no progress shows the reason."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

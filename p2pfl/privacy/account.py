@@ -1,7 +1,5 @@
 """The privacy budget of one node in one run: each round is charged to the ledger of its data, or rejected."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

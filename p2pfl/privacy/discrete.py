@@ -9,8 +9,6 @@ All values are in the scaled domain: a vector of `dim` numbers is multiplied by 
 integer noise is added. Standard deviations are in that domain too, unless stated otherwise.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pfl.privacy.rdp import Curve, curve

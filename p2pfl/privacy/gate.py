@@ -1,7 +1,5 @@
 """The gate: stops a site before a wrong or revealing value leaves it, unless its user has accepted that harm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.errors import PolicyError

@@ -7,8 +7,6 @@ mechanism whose mu² is the sum of theirs: J. Dong, A. Roth, W. Su: "Gaussian Di
 corollary 3.3, https://arxiv.org/abs/1905.02383.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ name, nor the working folder matters. If a user's nodes do not name their data, 
 Epsilons for single examples do not add up with those for a whole node, so each unit has a ledger of its own.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Skellam noise is the difference of two Poisson numbers, which are looked up in a
 table's total error is below 1e-12.
 """
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 

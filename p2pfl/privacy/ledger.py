@@ -8,8 +8,6 @@ Several processes may charge one ledger. Each locks the file for a charge, and f
 added.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import math

@@ -3,8 +3,6 @@
 A simulation's random generator is not suitable: anybody who knows the seed of a run could subtract the noise.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import warnings

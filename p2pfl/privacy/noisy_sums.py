@@ -6,8 +6,6 @@ Skellam noise, as in distributed.py. With the same random numbers, one person ch
 beyond their own terms, so rounding adds the root of the number of entries to the bound. There is no I/O here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The low bits of a sum depend only on the low bits of its terms, and those of a u
 bits can be dropped after masking: the sum is the same, and the receiver learns less, not more.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

@@ -3,8 +3,6 @@
 Seeding the generator in secret would not do: a script may seed it again, and the first batches may have been drawn.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Plans the privacy cost of a course before its first round: the amount of noise, and the charge for each round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

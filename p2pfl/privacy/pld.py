@@ -11,8 +11,6 @@ allowance for the rounding of floats, are taken from delta. If too little of del
 is the looser bound from the moments of the loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The policy of a site: its own rules for what leaves it, which no course can change."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

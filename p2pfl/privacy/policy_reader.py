@@ -1,7 +1,5 @@
 """Reads policy.toml."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import tomllib

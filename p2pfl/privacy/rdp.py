@@ -8,8 +8,6 @@ Differential Privacy", NeurIPS 2020, proposition 12, https://arxiv.org/abs/2004.
 A curve has one number for each of ORDERS. The curves of successive mechanisms add up.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Counts the DP-SGD steps of a script, and charges them to the host's ledger before their result leaves."""
 
-from __future__ import annotations
-
 import math
 import threading
 import weakref

@@ -4,8 +4,6 @@ A model leaves only after its steps are charged. A training that voids the epsil
 the model may be public, so it gets one note. A policy that demands noise refuses both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial

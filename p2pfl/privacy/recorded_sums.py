@@ -3,8 +3,6 @@
 Every member puts the same label before its words, one byte in each word. The receiver knows the grid, and skips it.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 import msgspec

@@ -1,7 +1,5 @@
 """The privacy report of a run: epsilon and delta, with the unit, the observer and all else that they depend on."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The table [privacy] of a course file: differential privacy."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from typing import Literal

@@ -1,7 +1,5 @@
 """Adds up the privacy cost of any mechanisms and runs."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import zip_longest

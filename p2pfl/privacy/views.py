@@ -15,8 +15,6 @@ If gossip passes on messages that contain the same draw of noise, they must be e
 single messages' costs is not an upper bound.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from itertools import combinations

@@ -1,7 +1,5 @@
 """The words by which a site accepts a harm that would otherwise stop it. docs/reference/stops.md explains each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, get_args
 

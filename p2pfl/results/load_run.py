@@ -1,7 +1,5 @@
 """`p2pfl.load_run`: the trained model of a course or of a script."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from pathlib import Path

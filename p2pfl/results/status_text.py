@@ -1,7 +1,5 @@
 """Formats a status as text for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl.group.status.pooled import MEAN

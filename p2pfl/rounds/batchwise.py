@@ -1,7 +1,5 @@
 """Trains one batch at a time, for algorithms that do more with a batch than one gradient step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The events of nodes that join, leave or catch up with a course. This module does not need torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble

@@ -1,7 +1,5 @@
 """Combines the metrics that clients measure: their weighted mean, and the other summaries that the settings ask for."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The time of rounds: their pace, and a default deadline that follows the recent ones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Checks the options of a course file against the compatibility table, and words each conflict."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, is_dataclass

@@ -4,8 +4,6 @@ To add a conflict, add one row to `TABLE`. What only one algorithm needs belongs
 `Traits.requires`. Ranges and choices of single fields are checked by the settings classes.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from p2pfl.aggregators.rules import rules_where

@@ -1,7 +1,5 @@
 """Courses without an end. Their roles see a number of rounds that no run reaches. This module does not need torch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pfl.bounds import ENDLESS

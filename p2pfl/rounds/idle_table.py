@@ -3,8 +3,6 @@
 They stop only a new course file, and never a stored run or a peer's course, whose user could not correct them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pfl.aggregators.rules import rules_where

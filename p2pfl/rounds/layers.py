@@ -4,8 +4,6 @@ An update passes the layers forwards at its sender, and the mean passes them bac
 comes before them, in the learner, and only masks after them, in the aggregation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """The learner of one seat: its model, its examples, its training settings, and the backend that computes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

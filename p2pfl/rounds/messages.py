@@ -1,7 +1,5 @@
 """The messages between a server and its clients."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

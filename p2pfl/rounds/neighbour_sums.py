@@ -6,8 +6,6 @@ numbers of its own into these, so that only it can read the totals. This protect
 protocol: a site that works together with seat 0 can get sums of single terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

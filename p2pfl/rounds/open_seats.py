@@ -1,7 +1,5 @@
 """The seats that train in an open course: any number of them, on a fixed number of parts of the data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

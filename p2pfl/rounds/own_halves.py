@@ -4,8 +4,6 @@ The roles share their vectors with messages, journals and, in a simulation, othe
 write to them. The hooks of a user's class exchange copies instead, and its state follows from its declaration.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import logging

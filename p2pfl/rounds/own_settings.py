@@ -1,7 +1,5 @@
 """Finds the settings that a user's algorithm inherits from p2pfl, but that none of its roles carries out."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Converts between flat vectors and the named tensors of a message."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from copy import copy

@@ -1,7 +1,5 @@
 """DP-SGD for one seat: each training is charged to the privacy ledger first, and then takes only private steps."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NoReturn, cast
 

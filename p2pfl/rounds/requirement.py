@@ -1,7 +1,5 @@
 """Requirements: an option or an algorithm can require values for other fields of a course file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -7,8 +7,6 @@ stay local beside weights that do, because those weights were trained on the nod
 `Stepping` applies the rule in gossip, and server/wrappers/statistics.py with a server. It changes no message's format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

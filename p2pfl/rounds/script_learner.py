@@ -4,8 +4,6 @@ A script with a `Group` never sees the table [train]. It trains once for each up
 weight. Hooks on its optimizer can add a term to each gradient, set the momentum of SGD, and measure the steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Random seeds that all hosts of a course derive alike. This module does not need torch."""
 
-from __future__ import annotations
-
 import hashlib
 
 __all__ = ["seed_of"]

@@ -4,8 +4,6 @@ This is s(t) of C. Xie, S. Koyejo, I. Gupta: "Asynchronous Federated Optimizatio
 https://arxiv.org/abs/1903.03934.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal

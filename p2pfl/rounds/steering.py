@@ -1,7 +1,5 @@
 """Lets the program around a course hear of each mean, and end the rounds early."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """Decides which of two models is better, by any metric, and when a course stops early. Needs no torch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ Deviations: the papers use gradients; here updates take their place, because the
 the mean square, since the mean of the distances would need a second pass over all updates.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

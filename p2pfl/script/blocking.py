@@ -1,7 +1,5 @@
 """The parts of `BlockingGroup`, for a program without asyncio: the thread of its node, and its rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

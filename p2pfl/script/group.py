@@ -4,8 +4,6 @@ This file has what a script can ask for, and checks its arguments. The work is d
 chooses. A loop is in loop/rounds.py. Its means are made by peers/ and the protocol in group/, or by star_and_ring/.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

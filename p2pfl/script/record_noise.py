@@ -4,8 +4,6 @@ M. Abadi and others: "Deep Learning with Differential Privacy", CCS 2016, https:
 adds all of its noise, so it trusts nobody. Noise that is split among sites is unsound with several local steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simulates when nodes are online: at random, optionally more often at night, or as a trace file says."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence

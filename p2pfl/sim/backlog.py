@@ -1,7 +1,5 @@
 """Queues the jobs of simulated devices, and computes them as late as possible, in large batches."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

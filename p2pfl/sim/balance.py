@@ -5,8 +5,6 @@ training has moved each model. To save time, each model is represented by one nu
 If averaging changes the sum of all models, it also changes the sum of these numbers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

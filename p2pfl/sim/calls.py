@@ -5,8 +5,6 @@ requests arrive, and each is dropped when its reply has left. Before and after t
 packets are those of a node that is dialled, asked and dismissed, so all virtual times are the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Simulated devices: each job takes the virtual time that the modelled device would need."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The disk of a simulated node. It loses unsynced writes when the node is killed, and can be slow or full."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Iterable

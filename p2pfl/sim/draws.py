@@ -1,7 +1,5 @@
 """Random numbers computed from a seed and names, so they do not depend on the order of the draws."""
 
-from __future__ import annotations
-
 import hashlib
 from math import exp
 from statistics import NormalDist

@@ -1,7 +1,5 @@
 """The health of a simulated host. A sick one still answers, but its training or its arithmetic goes wrong."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 

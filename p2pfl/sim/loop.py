@@ -5,8 +5,6 @@ the same program always runs in the same order. The class extends the selector l
 uvloop does not allow another clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -3,8 +3,6 @@
 `link/memory/delays.py` says how packets share that bandwidth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

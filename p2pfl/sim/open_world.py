@@ -1,7 +1,5 @@
 """A simulated world whose nodes come and go. A node knows one other node when it starts, as on a host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Takes simulated nodes offline and back online, as their availability says."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The simulated process of a node: tracks its tasks, so that it can be killed, and has its own wall clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -17,8 +17,6 @@ assumptions.
 own assumptions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """The membership table of a simulated world. All nodes are known from the start; records are made when needed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Collects the events of all simulated nodes into one result per round."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace

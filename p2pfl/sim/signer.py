@@ -1,7 +1,5 @@
 """Fast signatures and random secrets for simulated nodes. They are reproducible, and give no security."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

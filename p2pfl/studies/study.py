@@ -1,7 +1,5 @@
 """`p2pfl.study`: asks standing sites for statistics, or rehearses the questions on one's own frames."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import re

@@ -1,7 +1,5 @@
 """One site's record for the rule on absences in one run: its stance, and the consents that it has seen."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace

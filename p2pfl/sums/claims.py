@@ -4,8 +4,6 @@ A *claim* is a hash of a subject, and a hash of what a member was told about it.
 keys, and the masks depend on the whole list. So a server can neither alter a claim nor hide it from the others.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

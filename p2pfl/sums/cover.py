@@ -9,8 +9,6 @@ counts, so they are sent only if a member's policy asks for them. A member judge
 forges the cover learns no more than that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from bisect import bisect

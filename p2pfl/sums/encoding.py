@@ -5,8 +5,6 @@ the extents is the tensor's *range*: no entry of the weighted sum can exceed it,
 around. protocols/ranges.py adds the extents without showing them, and trees/encoding.py turns numbers into words.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Protocol

@@ -5,8 +5,6 @@ user has listed. *Unlisted* members add their values too, but their shares are t
 docs/explanation/group-secrets.md has the argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

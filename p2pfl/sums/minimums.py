@@ -4,8 +4,6 @@ Updates and pooled calls pass it in every topology. It counts contributions, and
 hides nobody, and a site with a tiny weight hides little.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

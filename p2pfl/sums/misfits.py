@@ -5,8 +5,6 @@ it would then no longer hide the others. So it sends random words, and the sum i
 with ranges that fit, so that the answer takes as long as any other.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

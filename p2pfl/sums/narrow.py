@@ -11,8 +11,6 @@ A digit that wraps around moves its neighbour by one step.
 The way back adds small integers, which floats do exactly in any order. So every processor makes the same result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import threading

@@ -5,8 +5,6 @@ everybody in a warm-up. Parameters and float buffers have a norm each, so that n
 docs/reference/groups.md has the limits as a table.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decides when a sum that has failed is tried again, and without whom."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Set
 
 __all__ = ["Retries"]

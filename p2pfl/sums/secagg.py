@@ -25,8 +25,6 @@ This module has the data and rules that both sides share. The sides are secagg_c
 I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

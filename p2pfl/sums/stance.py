@@ -10,8 +10,6 @@ Without the second part, two consenting sites of four, each absent once, would s
 cannot know whether the run had sums before its own first one, so the founders keep out a newcomer without consent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace

@@ -9,8 +9,6 @@ least its last 1,000 revealed sums. That keeps the models of sums with an unknow
 A member's pledges go into the same lines, so that one sync covers both; see masked/pledges.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -9,8 +9,6 @@ unmask a third. Above that, the numbers are always those against a server that b
 half of a client's neighbours are needed to unmask it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import lru_cache

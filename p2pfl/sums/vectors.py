@@ -1,7 +1,5 @@
 """The hashes that name vectors, and the tensors in which masked ones travel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes a file so that it is complete or missing after a crash, and only its owner can read it; locks files."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 import os

@@ -4,8 +4,6 @@ On Linux, a container, a service or a job of a cluster may have less than its ho
 the limits of all groups above it apply too.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds objects through Python's garbage collector, and spares a script the collector's needless work."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

@@ -4,8 +4,6 @@ numpy, libsodium and BLAKE3 let other threads run while they work on a chunk. A 
 as drawing random numbers, while it makes its jobs. So its result does not depend on the number of threads.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

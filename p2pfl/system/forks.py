@@ -7,8 +7,6 @@ The child's descriptors are replaced by /dev/null, and not closed. Its copies of
 nothing that they do, such as a flush, an unlock or a shutdown, reaches the parent.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import select

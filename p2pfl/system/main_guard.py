@@ -1,7 +1,5 @@
 """Stops a worker process that runs its parent's script again, because the script has no main guard."""
 
-from __future__ import annotations
-
 import sys
 
 from p2pfl.errors import UserError

@@ -1,7 +1,5 @@
 """Tells a normal end of this process from one by an error or by `sys.exit(143)`, which `atexit` does not."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

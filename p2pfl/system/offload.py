@@ -1,7 +1,5 @@
 """Runs long calculations on another thread. On the event loop, a large model would delay pings and the application."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

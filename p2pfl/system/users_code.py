@@ -1,7 +1,5 @@
 """Tells the user's own code from that of Python, of installed packages and of p2pfl."""
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from functools import cache

@@ -1,7 +1,5 @@
 """Output of a run: a progress bar on a terminal, one line per round elsewhere, or JSON."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

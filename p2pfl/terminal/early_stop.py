@@ -1,7 +1,5 @@
 """Lets SIGTERM end a node that is not running yet. This module loads before all slow ones."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Exit codes of the commands, for service managers, containers and scripts."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """The text of --help for a dataclass of options: the common options first, and the others by table on request."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """Prints the output of several processes, each line after the number of its process."""
 
-from __future__ import annotations
-
 import sys
 from asyncio import StreamReader
 from collections.abc import AsyncIterator

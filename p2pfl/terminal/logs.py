@@ -1,7 +1,5 @@
 """Log output of commands on stderr, as text or JSON. A node itself never installs log handlers."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

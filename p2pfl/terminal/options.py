@@ -4,8 +4,6 @@ The parser, the help, the keywords of the Python functions and the reference all
 whose value is a dataclass is a table: its options have the name of the field as their prefix, as in `--train.lr`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -5,8 +5,6 @@ says "Unrecognized options: false", and cyclopts 5 answers `--lr` without naming
 either adds 0.1 to 0.2 s of CPU time to the help of a command, so that `p2pfl launch --help` takes 0.35 s with tyro.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Finds the script of a command, which is a file or, after -m, a module."""
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Error messages for wrong names and values in a user's topology."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, get_args, get_origin
 

@@ -1,7 +1,5 @@
 """Finds the communities of a graph: groups of nodes with many edges inside and few between them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 __all__ = ["communities", "minimum_cut"]

@@ -3,8 +3,6 @@
 Both draw the same `Scene`, so they look alike. A changing schedule is drawn round by round, side by side.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Collection
 from pathlib import Path

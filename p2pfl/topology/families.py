@@ -1,7 +1,5 @@
 """All topology families by name: `build("torus", 16)`. Topology files and courses use this table."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, get_type_hints

@@ -11,8 +11,6 @@
 The README of `topologies/` explains every key. Unknown keys, wrong types and unusable graphs raise ConfigError.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

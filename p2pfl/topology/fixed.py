@@ -1,7 +1,5 @@
 """Graphs that follow a fixed rule, without a seed. Roots and hubs are at seat 0."""
 
-from __future__ import annotations
-
 import math
 from itertools import combinations, pairwise
 

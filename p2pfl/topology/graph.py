@@ -3,8 +3,6 @@
 It is pure Python, because every node imports it. Matrices are in `mixing`, drawings in `draw`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Computes the positions of seats in a picture, within the unit circle. They are always the same for a graph."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ W[i, j] is the weight that seat i gives to the model from seat j, so one round i
 W is doubly stochastic and keeps the mean, with every rule except "uniform".
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The same seed gives the same graph in every process with the same version of net
 check this.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from random import Random

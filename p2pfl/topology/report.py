@@ -1,7 +1,5 @@
 """Measures a topology: its size, its cost per round, and the number of rounds until all nodes agree."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

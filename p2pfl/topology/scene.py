@@ -1,7 +1,5 @@
 """The content of a topology's picture: lines, dots and labels in pixels. `draw` turns it into SVG and PNG."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A `Topology` is also a schedule, so every function that accepts a `Schedule` accepts a fixed graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from random import Random

@@ -1,7 +1,5 @@
 """Topology families whose graph changes every round. They need few messages per round, and still agree quickly."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations, product
 from random import Random

@@ -4,8 +4,6 @@ A row is a dict with the weights of the *others*. The node's own weight is alway
 always sums to one, even if messages are missing: their weights go to the node's own model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Mapping
 from typing import Literal

@@ -4,8 +4,6 @@ Those of a dataclass do not work: `==` of arrays is not a bool, and a model woul
 Messages without arrays behave like any dataclass. They share methods too, since compiling their own slows the start.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Mapping

@@ -3,8 +3,6 @@
 Loading this module loads neither library. A value or an annotation can be of one only if its owner has loaded it.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 import typing

@@ -11,8 +11,6 @@ Received values are checked against the message type. Unknown fields are ignored
 of a program can add optional ones. Every other difference is a RemoteProtocolError that names the field.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import enum

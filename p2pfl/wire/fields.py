@@ -1,7 +1,5 @@
 """Checks the field types of messages, once for each message type, so that a mistake shows before anything is sent."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

@@ -17,8 +17,6 @@ For example:
 A request may have one of several replies, `Request[Yes | No]`, or a stream of them, `Request[Stream[Row]]`.
 """
 
-from __future__ import annotations
-
 import inspect
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The data that a link transfers: an encoded message, as a JSON head and raw buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

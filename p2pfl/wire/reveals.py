@@ -1,7 +1,5 @@
 """The kinds of things that a message can tell of its sender and the sender's data."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 __all__ = ["Reveals"]

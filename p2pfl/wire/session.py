@@ -18,8 +18,6 @@ depends on the order.
 Packets of other kinds and unknown causes are ignored.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

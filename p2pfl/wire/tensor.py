@@ -1,7 +1,5 @@
 """Named arrays as raw little-endian memory for any framework. numpy and torch are not needed to send them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache

@@ -4,8 +4,6 @@ A new one needs one line: its constructor, which takes the ranks, and a referenc
 and their weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from itertools import permutations
 from typing import Protocol

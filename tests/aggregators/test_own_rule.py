@@ -1,7 +1,5 @@
 """Robust rules by import path. The rules of p2pfl, named in this way, must give what they give by name."""
 
-from __future__ import annotations
-
 import doctest
 from pathlib import Path
 

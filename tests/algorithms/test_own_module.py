@@ -3,8 +3,6 @@
 The delivered models are judged in plain torch, on test rows that each site has kept back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from statistics import fmean

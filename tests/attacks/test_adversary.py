@@ -1,7 +1,5 @@
 """Attacking clients, with algorithms that do not know about attacks."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A server that pushes the model away from examples, and finds members by their reaction."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Cheating servers: what they would gain, and that clients refuse."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Gradients of guessed examples, and gradients derived from an update."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """A client without sevens that finds out what they look like."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

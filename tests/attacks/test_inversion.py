@@ -1,7 +1,5 @@
 """Reconstruction of examples from gradients."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

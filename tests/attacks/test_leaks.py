@@ -1,7 +1,5 @@
 """Information in a gradient itself: published values, and the closed form of the error that noise causes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

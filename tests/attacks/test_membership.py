@@ -1,7 +1,5 @@
 """Members of an over-fitted model can be found, but not with enough noise."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

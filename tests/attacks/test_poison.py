@@ -1,7 +1,5 @@
 """Poisoned examples."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A property of the examples that is unrelated to the model's task shows in the gradient."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """One node of a gossip network solves for the others' inputs."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Scores against their definitions, and values computed by hand."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The table [attack]: its checks, and the meaning of its settings."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The triggers, the projection and the schedules of backdoors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

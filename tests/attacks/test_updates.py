@@ -1,7 +1,5 @@
 """Harmful updates: known values, and the limits that an attack keeps to."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Attacks by parties of vertical algorithms on labels and columns. They work only without the limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node that keeps the messages it receives, in a running course."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Small models under attack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

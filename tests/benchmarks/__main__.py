@@ -3,8 +3,6 @@
 The costs are CPU time on one thread, and peak memory. Exit code 1: a scenario lost or failed; 2: nothing was measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -4,8 +4,6 @@ It prints the bytes that the busiest node sends in a round, in models, and the v
 train, on four examples each, and have 100 Mbit/s and a latency of 50 ms. 32 peers need about 10 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Six clients have MLPs of three kinds. A figure is the accuracy of their final mo
 The public images come from the same distribution as the clients' data, which favours distillation.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping

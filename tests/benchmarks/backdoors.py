@@ -5,8 +5,6 @@ Two of ten clients attack on digits. Each cell has the median success of the las
 The attackers plant one of five triggers, and triple their updates. The manual has the medians of three seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from statistics import median

@@ -18,8 +18,6 @@ trades accuracy for fairness. `powergossip` matches `dpsgd` with `course.rank = 
 equal traffic.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

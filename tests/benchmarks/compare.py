@@ -6,8 +6,6 @@ folder differ in the algorithm, and in the learning rates that were found best f
 tables are Markdown, as in the README there.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Five non-IID clients learn the features. The deviation between three seeds is up
 agrees within 1.2 points.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import math

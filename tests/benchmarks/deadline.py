@@ -6,8 +6,6 @@ The adaptive deadline begins a hundred times too short or too long. It saves the
 the first round.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -9,8 +9,6 @@ process that trains. With --cold they have not: the command is run again at once
 That adds several seconds to a kill.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

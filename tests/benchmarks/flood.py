@@ -6,8 +6,6 @@ limits allow; and how long an honest peer waited for an answer at most. What a h
 its own, within the encrypted channel, as fast as it can.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -8,8 +8,6 @@ engine runs in a process of its own, and the ServerApp measures the rounds. Both
 The gain is in the overhead, so it shrinks with longer training.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

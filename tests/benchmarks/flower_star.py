@@ -4,8 +4,6 @@ They use `start_server` and `start_client`, Flower's cheapest deployment, since 
 message. These know only fit instructions, so each message of Flower's SecAgg+ travels inside one. Nothing is saved.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterable

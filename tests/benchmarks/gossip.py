@@ -7,8 +7,6 @@ without. The other is a round of federated averaging by hand, of the digits scen
 It took 39.6 ms on the host that the target was set for; so a message can be told in the time of that host, too.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import resource

@@ -9,8 +9,6 @@ The processes run `dpsgd` on a ring. The one that is cut off is the only site wi
 packets, all sites wait about 30 s before they notice.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import hashlib

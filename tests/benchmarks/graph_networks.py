@@ -10,8 +10,6 @@ FedGCN's paper runs 300 rounds instead of 200, and withholds no sums. The measur
 the paper's larger generator has not been run.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 import warnings

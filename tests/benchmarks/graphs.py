@@ -4,8 +4,6 @@ Test accuracy after the last round, medians over seeds. `alone`: each client wit
 nodes; `one`: one client that holds everything.
 """
 
-from __future__ import annotations
-
 import argparse
 from statistics import median
 from typing import Any

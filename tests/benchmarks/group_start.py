@@ -6,8 +6,6 @@ garbage collection counts for the import that it interrupts; the last row shows 
 Half of the time of p2pfl's own imports goes into making dataclasses that a group needs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ python -m tests.benchmarks.idle_group [COMMIT_OR_FOLDER]
 A network with `loss`, `delay` or `lines` costs more, because it keeps pinging; see docs/how-to/simulate-a-protocol.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

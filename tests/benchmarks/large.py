@@ -9,8 +9,6 @@ A client trains by adding 1 to each weight, so that the result is known, and so 
 p2pfl alone. Every round is committed to a journal in a temporary folder, which is read at the end, as at a restart.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -10,8 +10,6 @@ on virtual time, with real signatures. It prints the work of all together, and t
 CPU time of all members together for each phase, and the peak memory of the process.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

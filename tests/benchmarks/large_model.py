@@ -10,8 +10,6 @@ model and without Python and the libraries. Training only adds a number to the w
     average  `start_from` and `group.average`, in an asyncio program
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Counts the work of a `Group` whose members join, and then make a masked mean by slices; see large_groups.py."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -9,8 +9,6 @@ Liars slow streaming gossip down, because their clipped changes are still added.
 more than four rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 from statistics import median
 from typing import Any

@@ -14,8 +14,6 @@ times of one run.
 No single step takes over a tenth of a large mean.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -9,8 +9,6 @@ In `tasks`, each of four sites has 200 molecules of one task, and the results ar
 changed by less than its deviation.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

@@ -10,8 +10,6 @@ loss. At an early and at a late round, the table has these costs of all nodes to
 - the disk: their folders, without the record of what they have sent.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -8,8 +8,6 @@ little.
 The noise differs in each run: on stroke, such a mean varies by about 0.01.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

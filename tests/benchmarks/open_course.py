@@ -10,8 +10,6 @@ tests/networks/test_open_course.py has real processes, which join one after the 
 with a simulated closed course that has as much training, on only 359 digits.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import resource

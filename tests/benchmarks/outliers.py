@@ -5,8 +5,6 @@
 `apt-get install dataset-fashion-mnist`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

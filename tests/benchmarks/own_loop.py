@@ -7,8 +7,6 @@ clients, their examples and seeds, and the first weights for free, from a simula
 First, 1,000 clients all train a LeNet with MOON, so that each keeps a `state_dict`, and the peak memory is read.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import logging

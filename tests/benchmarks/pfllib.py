@@ -7,8 +7,6 @@ h5py, calmsize, matplotlib and scikit-learn. Both sides get the same rows, first
 own batches. The command exits with 1 if they end more than two points apart.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

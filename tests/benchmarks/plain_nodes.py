@@ -1,7 +1,5 @@
 """Prints the CPU time to link plain simulated nodes in stars and rings: `python -m tests.benchmarks.plain_nodes`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

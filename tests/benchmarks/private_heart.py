@@ -6,8 +6,6 @@ hospital scales its features by its own training patients, without noise. Epsilo
 With `ddp`, the shared noise must suffice without one of the four sites.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from statistics import fmean, stdev

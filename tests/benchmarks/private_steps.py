@@ -10,8 +10,6 @@ group normalisation, and each is used once. Other models take `torch.func`, or o
 `speed` has batches of 64 and 256. Only p2pfl's noise is cryptographically secure here.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 import warnings

@@ -5,8 +5,6 @@ https://arxiv.org/abs/2006.07709. Each planted record (canary) moves a weight of
 trial. The command exits with 1 if a result is not the expected one.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

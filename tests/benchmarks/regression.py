@@ -4,8 +4,6 @@ FOLDER has abalone.csv (label `rings`) and telco.csv.gz (`Churn`). The other tab
 the tests. The sites are equal parts in the order of the file.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The course files are those of examples/, with each rule against each attack, ove
 of the last round, in percent. Attackers know what all honest seats learn, where that is of use to them.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace

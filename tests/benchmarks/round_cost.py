@@ -18,8 +18,6 @@ cores that are idle, and the time in which it merely waits for them is left out:
 the site's threads runs, or is ready to. That is sampled, so let nothing else run on the host.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -3,8 +3,6 @@
 This module loads p2pfl only where it is measured, so that hivemind's Python can run it too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

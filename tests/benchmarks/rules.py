@@ -5,8 +5,6 @@ with as many gradient steps on batches as large. Courses take turns, ratios are 
 Target: 2.0. A step of the head alone, as fedrep takes, counts as one.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Linux only. `overlap` and `minilm` limit the links in network namespaces, which needs root, iproute2 and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterator, Sequence

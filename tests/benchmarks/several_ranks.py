@@ -5,8 +5,6 @@ One site has two FSDP2 ranks, one has two DDP ranks, and the others one process.
 A run has 16 steps, with dropout. Matrix products are computed in `float32`, and rounded to `bfloat16`.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import os

@@ -3,8 +3,6 @@
 The modules have no forward pass. `scale` multiplies their widths, so that a trial is quick.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 

@@ -3,8 +3,6 @@
 The members are tasks of one process, on virtual time and without folders. It uses only names that the release has too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

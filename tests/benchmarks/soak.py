@@ -5,8 +5,6 @@ command. The table says how the course came out of that, and how it does without
 each round must be made of one update of every client, and its model be that of the undisturbed course to the last bit.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 python -m tests.benchmarks.standing_sites
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Benchmarks in small: those that need nothing installed do what they say, and notice if something does not."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The benchmark of slow, distant lines, in small."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

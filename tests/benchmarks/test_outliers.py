@@ -1,7 +1,5 @@
 """The benchmark of accidents in small: on digits, a group that skips an outlier keeps up with a loop without it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A sweep over a user's training functions ends with the weights of a plain loop."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.benchmarks import own_loop

@@ -1,7 +1,5 @@
 """The benchmark of a round's cost, in small."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import astuple

@@ -1,7 +1,5 @@
 """The meter of the benchmark of simulated scripts."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -6,8 +6,6 @@ thread, medians of runs that alternate. Loading and tokenising are not counted.
 The manual's numbers are medians of three runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import tempfile

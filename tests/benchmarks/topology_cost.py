@@ -9,8 +9,6 @@ models of --dtype, and a server's in models of float32. Python and the libraries
 of a run with a tiny model. topology_nodes.py has the programs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

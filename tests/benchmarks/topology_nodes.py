@@ -1,7 +1,5 @@
 """The sites and servers that topology_cost.py measures. Sites make a mark before each training, and all at the end."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

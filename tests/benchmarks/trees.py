@@ -8,8 +8,6 @@ p2pfl and XGBoost both grow 100 trees of depth 6, or 4 for abalone; the forest h
 ratio is worst on small tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

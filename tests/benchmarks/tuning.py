@@ -10,8 +10,6 @@ In the studies on generated tables, the measured examples also guide the tuning.
 - `bohb`: Falkner and others, 2018, https://arxiv.org/abs/1807.01774, with `tpe` instead of the paper's density model.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import sys

@@ -9,8 +9,6 @@ FOLDER is a checkout of the release to compare with. Each variant runs in a proc
 This gives the CPU time of matching ids instead: two parties have so many each, and nine tenths of them in common.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Three parties hold different columns, and the bins replace Paillier encryption. 
 partly because bins then come from public ranges instead of quantiles.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import tempfile

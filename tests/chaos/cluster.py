@@ -4,8 +4,6 @@ Every node has its identity and its run folders in a folder of its own, and its 
 with which it was started can start it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Mapping

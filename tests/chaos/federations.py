@@ -1,7 +1,5 @@
 """A group and a course among peers behind one interface, on virtual time, so that the same faults can hit both."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable

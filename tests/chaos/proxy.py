@@ -4,8 +4,6 @@ The faults are those of toxiproxy (https://github.com/Shopify/toxiproxy), and fl
 What acts once (`cut_after`, `flip_after`) counts bytes from when it was set, over all connections, and is then off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """What the nodes of a course have committed, held against a simulation of the same course without any fault."""
 
-from __future__ import annotations
-
 import sqlite3
 import statistics
 import tomllib

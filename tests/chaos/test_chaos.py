@@ -3,8 +3,6 @@
 The letters F are those of docs/explanation/faults.md. Upper bounds of times are promises of the product, not speeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import signal

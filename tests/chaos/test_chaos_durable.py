@@ -4,8 +4,6 @@ The oracle is a simulation of the same course without any fault: every committed
 The hub runs on one kind of loop, its clients on the other. Each test mends what another has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from collections.abc import AsyncIterator

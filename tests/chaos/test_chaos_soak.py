@@ -3,8 +3,6 @@
 And what it cannot show, since it starts all again at once: who comes back when the others are through.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

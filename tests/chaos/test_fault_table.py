@@ -4,8 +4,6 @@ The waits are those of docs/explanation/waiting.md, and of F6 in docs/explanatio
 have consented to being left out. Otherwise the run waits until the fault is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The proxy does to bytes what it says, and nothing else. Only lower bounds of times are looked at."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The default output of the commands is calm, and ends with the result and a command that works."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

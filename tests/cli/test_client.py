@@ -1,7 +1,5 @@
 """A host without torch takes part in a course: what it refuses, and the whole of it with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """`p2pfl data show` shows one example as the model gets it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

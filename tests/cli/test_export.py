@@ -1,7 +1,5 @@
 """`p2pfl export` and `load_run`: raw columns give the results of `p2pfl predict`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

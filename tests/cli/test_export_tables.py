@@ -1,7 +1,5 @@
 """Exports of tables predict as `p2pfl predict` does, on awkward cells too, and a broken one is not written."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`p2pfl fuzz`: for our courses and for a user's own, what it says of a bug, and what reproduces it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

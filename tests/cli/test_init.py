@@ -1,7 +1,5 @@
 """`p2pfl init` writes a course file that runs as it is."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

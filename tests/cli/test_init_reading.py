@@ -1,7 +1,5 @@
 """`p2pfl init` reads a table as a person would, and writes no setting that hides what the reader refuses."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

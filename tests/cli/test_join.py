@@ -1,7 +1,5 @@
 """The commands `p2pfl host`, `invite` and `join` need no file from another host."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

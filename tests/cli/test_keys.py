@@ -1,7 +1,5 @@
 """`p2pfl key` and `p2pfl id`."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

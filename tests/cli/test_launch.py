@@ -1,7 +1,5 @@
 """`p2pfl launch` starts a script several times, and stops all if one fails."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

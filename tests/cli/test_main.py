@@ -1,7 +1,5 @@
 """The command line: help for everything, one line and exit code 2 for every mistake, never a traceback."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Mistakes of users get the same sentence from a simulation and from a host, and both end with exit code 2."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Offsite tuning, from the emulator to the whole model with the trained ends."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Commands where the output is not UTF-8, and where Python has no `fcntl` and no SIGUSR2, as on Windows."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`p2pfl predict` and `p2pfl evaluate`: the model of a run on new data, as computed by hand."""
 
-from __future__ import annotations
-
 import copy
 import csv
 import io

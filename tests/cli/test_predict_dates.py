@@ -1,7 +1,5 @@
 """Models that were trained on dates, and runs of releases that read dates as categories."""
 
-from __future__ import annotations
-
 import csv
 import io
 from datetime import date, timedelta

@@ -1,7 +1,5 @@
 """A model reads new rows as its run has read the table, however few they are."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from datetime import date

@@ -1,7 +1,5 @@
 """`p2pfl data` and `p2pfl check`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Dedicated relays: members find each other there, and the relay gets nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`p2pfl invite --name` and `p2pfl remove`, with nodes on sockets, each in a folder of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

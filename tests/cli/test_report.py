@@ -1,7 +1,5 @@
 """`p2pfl report`: the command."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

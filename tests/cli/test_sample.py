@@ -1,7 +1,5 @@
 """`p2pfl sample` writes a table that a course can learn from."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`p2pfl simulate`: a course file in, a report and a run folder out."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

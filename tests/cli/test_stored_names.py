@@ -1,7 +1,5 @@
 """Names in a run folder may come from a peer. They stay text in a terminal and in a spreadsheet."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

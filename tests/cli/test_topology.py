@@ -1,7 +1,5 @@
 """`p2pfl topology`: what it prints, draws and refuses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import orjson

@@ -1,7 +1,5 @@
 """`p2pfl tune`: a course file and what to try in, a better course file out."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

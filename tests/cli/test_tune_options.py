@@ -1,7 +1,5 @@
 """What options of `p2pfl tune` ask for, and what they say of it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

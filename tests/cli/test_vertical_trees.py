@@ -1,7 +1,5 @@
 """The commands on runs of vertical trees: predict, evaluate, export and report agree with the training."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A run folder is enough to use its model: after a move, and without the training data."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 A new one is a line in the list of test_job.py: a function without parameters that makes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Training on a pretend device gives the results of the CPU, and no tensor is on the wrong side."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import warnings

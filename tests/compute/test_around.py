@@ -1,7 +1,5 @@
 """A compute around another one is a compute, too."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.compute.around import ComputeDecorator

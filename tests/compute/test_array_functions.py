@@ -1,7 +1,5 @@
 """The user's functions get the settings of their round, and all that they report is kept."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

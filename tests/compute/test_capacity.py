@@ -1,7 +1,5 @@
 """Containers, services and jobs of a cluster have less memory and fewer CPUs than their host."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Jobs on a real Ray cluster of this host, with two workers."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os

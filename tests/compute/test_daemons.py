@@ -1,7 +1,5 @@
 """Threads that a process does not wait for. How jobs run on them is in test_threads.py."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A training takes as much of a device's memory as a plain loop, and DP-SGD seldom waits for the device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial

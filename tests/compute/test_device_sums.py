@@ -1,7 +1,5 @@
 """A simulation adds the clients' results on the device, and ends with the model of the CPU."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

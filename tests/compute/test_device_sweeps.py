@@ -1,7 +1,5 @@
 """`device=` of simulations, sweeps and searches. A sweep's workers are new interpreters that share the device."""
 
-from __future__ import annotations
-
 import json
 import math
 import multiprocessing

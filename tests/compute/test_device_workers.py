@@ -1,7 +1,5 @@
 """Worker processes and Ray's actors share pretend devices."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from contextlib import nullcontext

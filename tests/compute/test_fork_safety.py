@@ -1,7 +1,5 @@
 """Workers train whatever their parent has done: used a device, polars, OpenMP, or a model in another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One process that computes: what it knows, when it is forked anew, and whose end it survives."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

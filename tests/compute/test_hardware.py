@@ -1,7 +1,5 @@
 """Training on a real accelerator gives the results of the CPU, up to rounding: `make test-gpu`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

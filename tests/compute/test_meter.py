@@ -1,7 +1,5 @@
 """Operations of all that was trained."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """The modes that a caller has set for torch change neither a simulation nor a loaded model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial

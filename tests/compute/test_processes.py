@@ -1,7 +1,5 @@
 """Workers on this host: what they share, what they survive, and that they leave nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

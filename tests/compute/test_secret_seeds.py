@@ -1,7 +1,5 @@
 """Code that the course names draws secret numbers if the policy asks for that."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Memory that processes share: who sees what, and when a place is used again."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

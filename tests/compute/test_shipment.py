@@ -1,7 +1,5 @@
 """Tensors reach a worker unchanged, in one file however many they are."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

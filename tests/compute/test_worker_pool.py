@@ -1,7 +1,5 @@
 """Who gets which jobs, and what becomes of those that a worker has died of: with workers that are none."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, deque

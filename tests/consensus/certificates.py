@@ -1,7 +1,5 @@
 """Certificates and signatures of simulated members."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl.journal.certificate import Certificate, Contribution

@@ -1,7 +1,5 @@
 """Real consensus machines on a network, disks and a clock that a test controls. `Ledger` checks all that they do."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass, field, replace
 from itertools import count

@@ -5,8 +5,6 @@ need no rules of their own, and a crash between two outputs equals a loss. Timer
 A machine's reaction to an input is computed once for each of its states, so a state of the world is a few numbers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from copy import deepcopy

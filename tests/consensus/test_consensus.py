@@ -1,7 +1,5 @@
 """Each rule of the consensus, shown on one machine whose peers are played by hand. Whole groups: test_histories.py."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Rounds in a world where servers are lost: what is committed, by whom, and how soon it goes on."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """One driver serves its machine, among peers that are played by hand. Whole worlds: test_driver.py."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The vote for a founder: never two, in any order of events, and always one once a majority is linked."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Collection, Iterator

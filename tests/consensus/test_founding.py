@@ -1,7 +1,5 @@
 """Nodes that share a list of addresses agree on one founder, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

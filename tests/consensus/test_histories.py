@@ -1,7 +1,5 @@
 """The real consensus in all histories of a small group, and in random ones of five members."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.consensus import seating

@@ -1,7 +1,5 @@
 """The rules of one voter, and of quorums."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

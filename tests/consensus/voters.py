@@ -1,7 +1,5 @@
 """A course that only counts rounds, for tests of those who coordinate it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sites whose data are no tables get the classes of all sites, and an advised list of classes can be pasted."""
 
-from __future__ import annotations
-
 import random
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """`course.coordinator = "peers"` is another spelling of "elect" with `server_trains`, wherever a course is read."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

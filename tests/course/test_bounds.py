@@ -1,7 +1,5 @@
 """A setting declares its values beside its default, and any other value is refused by the setting's name."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from typing import Literal

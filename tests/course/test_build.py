@@ -1,7 +1,5 @@
 """From a configuration to what runs."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 from pathlib import Path

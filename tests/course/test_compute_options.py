@@ -1,7 +1,5 @@
 """Names and options of where training runs, and what they make."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Course files: every mistake is one line that names the field."""
 
-from __future__ import annotations
-
 import dataclasses
 import tomllib
 import typing

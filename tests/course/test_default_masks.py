@@ -1,7 +1,5 @@
 """On hosts, a course that names no privacy has masks, or is refused until the sites accept that it has none."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Budgets for single examples: plans, ledgers and limits, and the warnings before a run."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -3,8 +3,6 @@
 A peer's course, and the resumed course of a stored run, are in tests/course/hosting/test_enrolment.py.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

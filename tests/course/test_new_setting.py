@@ -1,7 +1,5 @@
 """A new setting is one field of a settings class. All else follows from it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

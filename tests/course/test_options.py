@@ -1,7 +1,5 @@
 """Command lines with a course file, and their mistakes in one sentence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An algorithm in a user's file is an algorithm like any other: settings, files, run folders, commands."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Functions of the user that load and divide examples, named by their import path."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

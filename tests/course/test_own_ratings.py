@@ -1,7 +1,5 @@
 """Sites with their own ratings share the items that they may name, and keep their users and all other items."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import io

@@ -1,7 +1,5 @@
 """What a course may reach for on a host that did not write it."""
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from collections.abc import Iterator, Mapping

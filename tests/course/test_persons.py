@@ -1,7 +1,5 @@
 """Courses with data.person: no id leaves, and the policy of a site counts persons."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import combinations
 from pathlib import Path

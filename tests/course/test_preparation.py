@@ -1,7 +1,5 @@
 """Sites with different tables get the figures of the pooled table, as pandas computes them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

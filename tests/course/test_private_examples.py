@@ -1,7 +1,5 @@
 """The examples of DP-SGD: each is in one row, and neither their number nor their part depends on others' content."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

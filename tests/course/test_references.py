@@ -1,7 +1,5 @@
 """Code that a stored run names needs --code, unless the user has started the run or written the code."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Patients with several rows are held out whole if the course names them, and get a note if it does not."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import polars as pl

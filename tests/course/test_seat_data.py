@@ -1,7 +1,5 @@
 """Each seat gets its part of the data, and a host without data gets a description."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Courses on a series in time: `init` finds it, and networks and trees are measured on its latest period."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

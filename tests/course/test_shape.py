@@ -1,7 +1,5 @@
 """The shape of a course is one answer, whether it comes from a course file, a peer's tables or the declaration."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import subprocess

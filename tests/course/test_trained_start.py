@@ -1,7 +1,5 @@
 """A trained model gets its inputs as given, and an untrained one still gets them standardised."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Seats with data and models of their own, by the tables [nodes.SEATS.data] and [nodes.SEATS.model]."""
 
-from __future__ import annotations
-
 import csv
 import json
 from dataclasses import replace

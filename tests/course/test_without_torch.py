@@ -1,7 +1,5 @@
 """Methods on tables run where torch cannot be imported, and a program that asks for a tensor still gets one."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

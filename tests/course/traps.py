@@ -1,7 +1,5 @@
 """A user's file that leaves a trace when it is run."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sums of many encrypted numbers are those of the numbers; packing loses none; what is none is refused."""
 
-from __future__ import annotations
-
 from functools import cache
 from random import Random
 

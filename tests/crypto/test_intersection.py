@@ -1,7 +1,5 @@
 """Two lists are compared, and what is passed between them says nothing."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

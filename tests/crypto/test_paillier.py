@@ -1,7 +1,5 @@
 """Paillier by its algebra, by known answers, and by what is refused."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 from random import Random

@@ -1,7 +1,5 @@
 """Data sets, and the clients' shards of them."""
 
-from __future__ import annotations
-
 import doctest
 
 import pytest

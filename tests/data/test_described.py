@@ -1,7 +1,5 @@
 """Descriptions of how a table was read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.data.described import ColumnRead, alike_notes, reading_notes, summary

@@ -1,7 +1,5 @@
 """Data of several hosts get the same columns and class numbers, matched by name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Data sets of what a user's own code returns: the same examples in all forms, and a sentence for each mistake."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

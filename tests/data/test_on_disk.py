@@ -1,7 +1,5 @@
 """Examples that need more memory than there is."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The function of docs/how-to/data.md that loads a data set of OpenML works with what scikit-learn returns."""
 
-from __future__ import annotations
-
 import pandas as pd
 import pytest
 import sklearn.datasets

@@ -1,7 +1,5 @@
 """The rows of a person stay together, count once, and their id is no feature."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from pathlib import Path
 from typing import Any

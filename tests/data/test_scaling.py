@@ -1,7 +1,5 @@
 """Features far from 1 are scaled by numbers that also suit the data of other hosts."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

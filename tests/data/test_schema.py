@@ -1,7 +1,5 @@
 """Descriptions of data may come from any peer, so they are checked before use."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

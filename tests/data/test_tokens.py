@@ -1,7 +1,5 @@
 """Rows of tokens, from a tokenizer by words."""
 
-from __future__ import annotations
-
 import sys
 from itertools import chain, pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`data.transform` does what scikit-learn's transformers do, at each party, and to new rows too."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from typing import Any

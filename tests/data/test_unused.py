@@ -1,7 +1,5 @@
 """Each file, field and setting that a reader leaves out is named in one note."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import logging

@@ -3,8 +3,6 @@
 It unpickles nothing, runs no code but what is installed, starts no process, and writes nowhere but in its own folder.
 """
 
-from __future__ import annotations
-
 import annotationlib
 import inspect
 import os

@@ -4,8 +4,6 @@ Started with the number of a socket. Each packet there is a command line in JSON
 stderr, and one that is told its process id and, later, its exit code.
 """
 
-from __future__ import annotations
-
 import encodings.idna  # noqa: F401 - a node looks its peers' addresses up
 import gc
 import importlib

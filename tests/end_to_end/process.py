@@ -1,7 +1,5 @@
 """A node as a process of its own, warnings being errors, and what it tells in JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import json

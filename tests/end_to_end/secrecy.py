@@ -3,8 +3,6 @@
 All are forked from one, so that torch is imported once. Prints what became of it, as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

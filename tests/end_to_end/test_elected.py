@@ -1,7 +1,5 @@
 """Courses with an elected leader as real processes, of which any may be killed for good."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

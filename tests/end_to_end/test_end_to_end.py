@@ -1,7 +1,5 @@
 """Nodes as processes on 127.0.0.1: courses over real sockets, and all that users and strangers do to them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A client that is killed in the middle of a long round continues there, and the model is the same."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """A node as operators see it: pages while it runs, logs for a collector, exit codes for a service manager."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

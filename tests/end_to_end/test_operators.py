@@ -1,7 +1,5 @@
 """Hosts that go on after mistakes of their operators, as processes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

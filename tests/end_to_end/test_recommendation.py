@@ -1,7 +1,5 @@
 """Recommendation from end to end: what is learned is matrix factorisation, and who a user is stays with it."""
 
-from __future__ import annotations
-
 import json
 import math
 import runpy

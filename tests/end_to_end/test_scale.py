@@ -1,7 +1,5 @@
 """Two hundred nodes in one process on real sockets: nothing in the node or the link is made for a handful."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Secure aggregation of processes over real sockets, some of which are killed in the middle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

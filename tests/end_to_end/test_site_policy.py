@@ -1,7 +1,5 @@
 """A hub and three hospitals as processes, on the heart-disease table. Each hospital has a policy of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

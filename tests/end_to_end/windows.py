@@ -5,8 +5,6 @@
 That Python needs the core's requirements. CONTRIBUTING.md says how to set it up. The tests do not run this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """What papers promise of their algorithms, on the course files of examples/compare/; their README has the whole."""
 
-from __future__ import annotations
-
 import math
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The examples of deployment: their commands are those of this version, and they reach for no registry of their own."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

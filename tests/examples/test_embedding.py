@@ -1,7 +1,5 @@
 """The examples and the code of the manual in which a program chooses its own topology."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Every example runs, warns of nothing and says what it set out to say; every course file simulates."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """examples/group.py: as processes of which one dies, as tasks on virtual time, and in a web application."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import runpy

@@ -1,7 +1,5 @@
 """A user's own algorithm, robust rule and sampler on hosts: they end with the model of their simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

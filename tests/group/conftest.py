@@ -1,7 +1,5 @@
 """Fixtures for the tests of groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop

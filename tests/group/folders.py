@@ -1,7 +1,5 @@
 """A run whose model after n rounds is known, for the tests of a group's folder."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

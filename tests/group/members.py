@@ -1,7 +1,5 @@
 """Members of a group as tasks of one process, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable

@@ -1,7 +1,5 @@
 """A script whose model shows who was in each mean, through `rounds` or through bare calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """Groups in which half of the hosts or more have no open port, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

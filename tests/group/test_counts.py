@@ -1,7 +1,5 @@
 """Nobody is left out in silence: the warning of a miss, the closing line, and the status of a run that ends early."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A damaged or missing file of a group's folder is named, with a cure that works."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

@@ -1,7 +1,5 @@
 """The hosts that a member dials, over restarts and departures, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

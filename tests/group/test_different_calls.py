@@ -1,7 +1,5 @@
 """Members whose calls differ: in the types of single numbers, or because one script was edited."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A leader that forges ranges, flags or weights learns nothing from the way in which a member answers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Two pasts of a run meet, after most members have restored a backup. One wins, or the smaller side stops."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The calls of a group, among members that stay."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """A group whose members die, return, and come late."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The buffers of a step do not outlive it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

@@ -1,7 +1,5 @@
 """Groups as guests on a node of the user's own, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 

@@ -1,7 +1,5 @@
 """`group.history`: each pooled number once, under its round, with who was counted."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

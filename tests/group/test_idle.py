@@ -1,7 +1,5 @@
 """An idle group costs almost nothing on virtual time, and reacts to faults like one whose links keep pinging."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which hosts a member counts, and when it falls back to trusting the leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

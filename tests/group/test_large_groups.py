@@ -1,7 +1,5 @@
 """The work of all members together grows with the square of their number, and not with the cube."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

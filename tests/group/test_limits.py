@@ -1,7 +1,5 @@
 """Numbers at the ends of their types, and other limits of a group."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

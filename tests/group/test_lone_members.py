@@ -1,7 +1,5 @@
 """A member that is frozen, leaves or returns while the others do not."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

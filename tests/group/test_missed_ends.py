@@ -1,7 +1,5 @@
 """A site that has missed the end of a run, or a whole run, gets it from any site that has it. On virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

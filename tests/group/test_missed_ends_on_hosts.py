@@ -1,7 +1,5 @@
 """A late site catches up over real links: through a relay, with a large state, and as a process that reboots."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A group's folder keeps a few older models, at no cost in writes, and gives them up before its disk is full."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A group as a part of a machine: its port, its proxy, its trust, and the web application around it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """One site's accident stops that site, and with outliers="skip" it stays out of the mean."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

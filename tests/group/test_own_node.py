@@ -1,7 +1,5 @@
 """Groups that make their own nodes, on sockets of 127.0.0.1."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

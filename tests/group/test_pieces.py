@@ -1,7 +1,5 @@
 """A large sum travels in pieces, within one buffer of each member, and survives the same faults as any other."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

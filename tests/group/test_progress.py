@@ -1,7 +1,5 @@
 """A group in which one member hangs, freezes, or is just slow."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The output of a group's own node when nobody has set up logging."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from types import SimpleNamespace

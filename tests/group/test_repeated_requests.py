@@ -1,7 +1,5 @@
 """A leader that repeats a request never gets two vectors under one set of masks."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The same values enter no second sum with other members: not by a restart, and not by the leader's choice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

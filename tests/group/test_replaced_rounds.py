@@ -1,7 +1,5 @@
 """After most members have restored a backup, all folders tell the same past."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

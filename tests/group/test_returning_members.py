@@ -1,7 +1,5 @@
 """A member that has restarted, was late or has cancelled a call: when it counts again, and what it is told."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

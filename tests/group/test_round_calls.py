@@ -1,7 +1,5 @@
 """A call never gets the result of another call or round, also if rounds make different calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """Messages, the status and the curves give a round the same number."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

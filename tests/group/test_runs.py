@@ -1,7 +1,5 @@
 """Runs have names and ends, and calls outside of rounds have identities."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -1,7 +1,5 @@
 """One member cannot read the others from the ranges and the total that it really unmasks in a group."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """A member's policy and folder, and a node of the user's own, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

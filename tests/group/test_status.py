@@ -1,7 +1,5 @@
 """Each member says how its group stands, whom it waits for, and who is left out."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

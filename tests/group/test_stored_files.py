@@ -1,7 +1,5 @@
 """The files of a run keep what matters, and can be used elsewhere."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from pathlib import Path

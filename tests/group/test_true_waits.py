@@ -1,7 +1,5 @@
 """A wait names the hosts that it lacks, and a cure that works."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

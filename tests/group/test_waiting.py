@@ -1,7 +1,5 @@
 """The rows of docs/explanation/waiting.md, in a group."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

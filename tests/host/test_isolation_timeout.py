@@ -1,7 +1,5 @@
 """Who gives up, and when."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

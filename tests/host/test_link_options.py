@@ -1,7 +1,5 @@
 """Who a command is, and whom it trusts, from its options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

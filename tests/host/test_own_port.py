@@ -1,7 +1,5 @@
 """The port that a node without --listen takes from its list of peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.errors import ListenFailed

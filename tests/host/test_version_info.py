@@ -1,7 +1,5 @@
 """What a host says that it runs on."""
 
-from __future__ import annotations
-
 import platform
 from importlib.metadata import PackageNotFoundError
 

@@ -3,8 +3,6 @@
 The test is the group's other member. It adds 8 to every weight in each round, with the site's total of examples.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The trainers of transformers and Lightning as sites of a group, alone and on a star."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """The checkpoints of transformers and Lightning have the global weights. Momentum moves each update further, so
 these are never the site's own."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A trainer that starts in a later round sees the examples that an undisturbed one sees from that step on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

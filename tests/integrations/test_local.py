@@ -1,7 +1,5 @@
 """`local=` and `outliers=` of the callbacks, and the loop's warnings of dropped changes."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The callbacks pool the metrics that a script names."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

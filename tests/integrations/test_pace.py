@@ -1,7 +1,5 @@
 """The steps that each round gets."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

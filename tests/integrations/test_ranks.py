@@ -1,7 +1,5 @@
 """The trainers on two ranks, with LoRA in bfloat16. See ranks.py."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

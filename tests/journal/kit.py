@@ -1,7 +1,5 @@
 """What every disk of a journal must do."""
 
-from __future__ import annotations
-
 from p2pfl.journal.disk import Disk
 
 __all__ = ["check_disk"]

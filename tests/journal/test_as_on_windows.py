@@ -1,7 +1,5 @@
 """Locks and whole files under the rules of Windows, which are imitated here. end_to_end/windows.py uses Wine."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Flushing reaches the disk on macOS too, and all of p2pfl flushes in this one way."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Transformers that are small enough to be made in a test, in folders like downloaded ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

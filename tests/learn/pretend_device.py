@@ -6,8 +6,6 @@ pinned memory that does not block is made as late as a real device could make it
 test_pretend_device.py has an example of each rule.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

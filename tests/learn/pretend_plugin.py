@@ -1,7 +1,5 @@
 """Gives new processes the pretend device, in the way in which torch finds the devices of other makers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

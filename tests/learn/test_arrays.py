@@ -1,7 +1,5 @@
 """ArrayLayout against torch's Layout, which has the same rules."""
 
-from __future__ import annotations
-
 import doctest
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`data.augment` changes training batches anew in every step, and never those of an evaluation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whole courses on a pretend device end with the same model as on the CPU."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A course with bfloat16 or float16 weights ends where the same course in float32 does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Large models take little memory, and give the same results as small ones would."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A user's `Dataset` that is read anew for every batch, and the note if it is not."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle  # noqa: TID251 - as a worker in another process gets it
 import random

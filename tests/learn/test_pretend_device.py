@@ -1,7 +1,5 @@
 """The pretend device refuses what real ones refuse, takes what they take, and waits where they wait."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Courses that start from existing weights."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

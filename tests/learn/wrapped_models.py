@@ -1,7 +1,5 @@
 """One small network in each of torch's wrappers, and in half types."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from functools import partial
 

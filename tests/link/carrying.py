@@ -1,7 +1,5 @@
 """Two ends of a tunnel in one process, and who carries between them: honest, or as a test has it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl.crypto.identity import Identity

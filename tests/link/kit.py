@@ -6,8 +6,6 @@ A new link brings a function `connect() -> async context manager of Pair` and on
     async def test_conformance(check): await check(connect)
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """Plays a node with another protocol number, as far as a refusal needs it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

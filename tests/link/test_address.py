@@ -1,7 +1,5 @@
 """What a user may write for an address."""
 
-from __future__ import annotations
-
 import doctest
 
 import pytest

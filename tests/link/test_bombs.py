@@ -1,7 +1,5 @@
 """WebSocket frames that are small to send and large to take: what a stranger may say before it has proven anything."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

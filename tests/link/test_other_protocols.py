@@ -1,7 +1,5 @@
 """Nodes with different protocol numbers refuse each other, and the user learns once who must upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Links end soon after trust has dropped the peer, and not because of a file that is being saved."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

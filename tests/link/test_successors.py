@@ -1,7 +1,5 @@
 """One successor for each key, remembered for good and by all who share the folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

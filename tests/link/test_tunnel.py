@@ -1,7 +1,5 @@
 """Ends of tunnels: order, windows, ends; and the conformance kit over links upon them."""
 
-from __future__ import annotations
-
 import asyncio
 import doctest
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The page on the architecture names files that exist, and has the layers that the tests enforce."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from itertools import chain

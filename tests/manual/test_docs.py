@@ -1,7 +1,5 @@
 """The pages are true: commands are accepted, links and anchors exist, tables are those of the code, programs run."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import re

@@ -1,7 +1,5 @@
 """docs/explanation/faults.md is complete: it has every fault and every invariant, and each names its tests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

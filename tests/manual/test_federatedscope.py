@@ -1,7 +1,5 @@
 """The commands in the table of FederatedScope's features run."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

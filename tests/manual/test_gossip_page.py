@@ -1,7 +1,5 @@
 """The files and commands of docs/how-to/gossip.md run as they stand there."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import AsyncExitStack

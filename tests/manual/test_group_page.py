@@ -1,7 +1,5 @@
 """The programs of the pages on groups and their rounds run as they stand there."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache

@@ -1,7 +1,5 @@
 """The algorithms with messages of their own in extending.md: simulated, resumed, and restarted from a journal."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files and commands of the tutorial on a paper's table run as they stand there, with two rounds."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import shlex

@@ -1,7 +1,5 @@
 """The commands for peers in docs/tutorials/course.md, with three hosts that each have their own patients."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Checks the pages on privacy and threats: every promise names a test, and defaults are those of the code."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The programs of the page on simulating a protocol print what it says."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The pages on a server and on trees, typed as a reader types them: three folders and terminals on one host."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

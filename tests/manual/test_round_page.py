@@ -1,7 +1,5 @@
 """The page that follows a round names only files, classes, methods and messages that exist."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The site that `make docs` builds needs no other host, highlights code, can be searched, and has the picture."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The programs and commands of the first three tutorials run as they stand there."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import shlex

@@ -1,7 +1,5 @@
 """The tables of what leaves a site, in docs/explanation/privacy.md, show each thing with a course that sends it."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.course.catalogue import CATALOGUE

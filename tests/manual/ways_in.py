@@ -3,8 +3,6 @@
 `make test-lowest` runs it with only the wheel and what that needs. So it imports nothing of the tests.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

@@ -1,7 +1,5 @@
 """Features that users combine, as settings of a small course. The manual's grid and the test of all pairs use them."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from p2pfl.course.config import from_mapping

@@ -1,7 +1,5 @@
 """The course that `p2pfl init --peers` writes, with further features, and a leader that dies."""
 
-from __future__ import annotations
-
 import tomllib
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each gives the hashes of the models that the seats ended with; None for a seat that was lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

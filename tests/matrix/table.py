@@ -1,7 +1,5 @@
 """The courses of the whole matrix, and of the test of checkpoints. Each algorithm of the catalogue is among them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ CI plays each course, resumes it and takes a node from it. Over links in memory 
 courses meet each fault; `make test-all` adds the other pairings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the ranks of a job as processes, with the variables that a launcher sets."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

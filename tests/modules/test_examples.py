@@ -1,7 +1,5 @@
 """The counts of a loader's batches add up to the size of its data set."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

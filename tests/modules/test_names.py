@@ -1,7 +1,5 @@
 """The adapter's names, against those of the bare module."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

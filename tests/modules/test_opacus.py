@@ -1,7 +1,5 @@
 """The names of tensors within Opacus' wrappers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

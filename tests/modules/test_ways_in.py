@@ -2,8 +2,6 @@
 weights of plain training. A course that runs the module itself is compared with the bare one's.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 

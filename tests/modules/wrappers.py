@@ -1,7 +1,5 @@
 """The ways in which one process wraps a sequence of layers. Each keeps the tensors of the bare module."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper

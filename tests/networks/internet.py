@@ -1,7 +1,5 @@
 """A small internet of network namespaces. No interface or rule exists outside of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A node with --discover, or a stranger that repeats announcements. It runs only inside a network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -4,8 +4,6 @@ Its argument has the keywords of the node as JSON. It answers each line on stdin
 The line "pause" ends the sending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

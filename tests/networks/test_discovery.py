@@ -1,7 +1,5 @@
 """--discover on a LAN of network namespaces. No multicast leaves them."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nodes behind routers, and with host names that nobody resolves."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An open course whose nodes are processes, each in a network namespace of its own."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import ExitStack

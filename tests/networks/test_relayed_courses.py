@@ -1,7 +1,5 @@
 """Whole courses by their commands, with all nodes behind routers and one of two relays dead."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Whole courses whose peers all sit behind routers, and meet through two relays."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Every test of nodes also proves that no task is left, and that no exception went unseen."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What the tests of nodes share: messages, roles, and nodes on a MemoryNetwork in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

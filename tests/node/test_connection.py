@@ -1,7 +1,5 @@
 """One link in use: order, bounds, back-pressure, cancellation, keepalive, and what strangers send."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

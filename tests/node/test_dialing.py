@@ -1,7 +1,5 @@
 """Back-off within its bounds, and links that are kept up: to addresses, to peers, after losses and refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The table of handlers: what is taken, what is refused and how, and that nothing a handler raises gets through."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

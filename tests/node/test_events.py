@@ -1,7 +1,5 @@
 """Events as people read them, and streams of them for listeners that may be slow."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

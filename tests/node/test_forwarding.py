@@ -1,7 +1,5 @@
 """A route between two ends that take what they like: order, credit, and what is left when an end is gone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Addresses dialled after an introduction, and the hand-over from a slow relay. See also tests/networks."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

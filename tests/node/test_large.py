@@ -1,7 +1,5 @@
 """Messages that are larger than a link takes without asking, between nodes over sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Plain simulated nodes pass no records on, and still find the whole table when a program uses it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

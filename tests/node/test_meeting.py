@@ -1,7 +1,5 @@
 """Coming together by seats: who is met, who is enough, and what is said while they are missing."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Who takes part: records and versions, seats, and what is no record."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

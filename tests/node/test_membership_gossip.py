@@ -1,7 +1,5 @@
 """How records spread: everybody learns of everybody, floods end, and no handler ever waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import AsyncExitStack

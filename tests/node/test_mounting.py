@@ -1,7 +1,5 @@
 """Nodes in applications of other people: started, linked, used and stopped, on the application's own port."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

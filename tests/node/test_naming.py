@@ -1,7 +1,5 @@
 """The names by which people read of peers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

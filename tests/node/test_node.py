@@ -1,7 +1,5 @@
 """A node as its users see it: entering, playing, meeting, stopping, and cancellation at any moment."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The lines about hosts to which a node has no link."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """A peer over all its links: duplicates, restarts, goodbyes, and what is counted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """The table of peers: who is known, who is linked, and what is kept of those that were forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.link.memory.network import MemoryNetwork

@@ -1,7 +1,5 @@
 """A node words the requests of p2pfl for people, and keeps quiet about those that merely come too late."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

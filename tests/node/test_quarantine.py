@@ -1,7 +1,5 @@
 """Strikes and quarantines, against the rules as they are written and a history that is simply kept."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

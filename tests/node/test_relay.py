@@ -1,7 +1,5 @@
 """Links between nodes that only dial out: made through a third, re-made through a fourth, bounded for whoever comes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The one place through which messages and failures leave a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl import CourseError, Message, MessageError, Peer, RemoteError, Request, Reveals

@@ -1,7 +1,5 @@
 """One request to many: arrival order, leaving early, losses on the way, and nothing left open at either end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Roles side by side: to the end, to the first error, or until they are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

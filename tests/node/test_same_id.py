@@ -1,7 +1,5 @@
 """One id at two places: a copied key, or a host that is back before its end was noticed."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The end of a node: in peace, in a hurry, against resistance, and by cancellation at any moment."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Coroutine

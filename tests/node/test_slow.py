@@ -1,7 +1,5 @@
 """Connections that are slow and get on."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl import Message, Node, Peer, Request

@@ -1,7 +1,5 @@
 """Gossip without end: what one peer makes up is bounded where it is kept, and slows nobody down."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

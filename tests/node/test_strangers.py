@@ -1,7 +1,5 @@
 """What a node takes from ends of links that do not keep to the protocol, and what it does about them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes whose programs have different versions, and messages with long text, over sockets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

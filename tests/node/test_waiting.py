@@ -1,7 +1,5 @@
 """What is waited for is told periodically, in words that say what to do."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes that only dial out, on virtual time: links in memory, and sealed links through tunnels upon them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

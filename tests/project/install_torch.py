@@ -3,8 +3,6 @@
 It runs in a new environment, which has only pip. What torch itself needs is installed later, with p2pfl.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What holds of the code as a whole: layers, budgets, names, and where each library may be imported."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The core loads by itself."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Hints to install a package work for a user who has no clone."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import re

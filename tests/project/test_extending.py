@@ -1,7 +1,5 @@
 """A new metric, robust rule or rule of a policy works everywhere after the edits that CONTRIBUTING.md lists."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Which build of torch `make` installs: the real pip, with empty wheels on local indexes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

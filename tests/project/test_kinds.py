@@ -1,7 +1,5 @@
 """A product asks a kind of course for a property, and never whether a course is on tables."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

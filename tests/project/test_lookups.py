@@ -1,7 +1,5 @@
 """Outside the description of a course, no code asks for a setting by its name as text, or for an algorithm by name."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Code decides by the kind or a field of an error or event, never by its text, so that any wording can improve."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import errno

@@ -1,7 +1,5 @@
 """What pip installs is complete, and has nothing else."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

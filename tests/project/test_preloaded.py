@@ -1,7 +1,5 @@
 """A forked Python behaves as one that was started."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

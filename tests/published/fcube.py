@@ -16,8 +16,6 @@ for FedAdagrad and FedAdam are the same but for the last line.
 The first two rounds depend on the random first model and data.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from pathlib import Path

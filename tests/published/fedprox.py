@@ -22,8 +22,6 @@ With 90 % stragglers, FedAvg trains on a single device in each round. So its los
 to 5.84 on ten more draws.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from dataclasses import dataclass

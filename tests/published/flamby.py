@@ -14,8 +14,6 @@ together, they are scaled by all training patients. Both programs begin with the
 FLamby's Cyclic never hands the model on, so it is compared with one client that trains alone.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 seeds from the first to the second with a live R instead.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs R for tests that compare with it. They are skipped without R or one of its packages."""
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import subprocess

@@ -17,8 +17,6 @@ FedBench deals the images with a fixed seed, and `deal` gives each client the sa
 `dataset-fashion-mnist`, or of the folder `--data`.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """`cox` with weights, strata, late entry, robust errors and its test, against a live R on its own tables."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

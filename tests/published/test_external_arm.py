@@ -3,8 +3,6 @@
 One site has only treated patients, and two have only controls.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Our algorithms learn FCUBE as fast as FedBench has published."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

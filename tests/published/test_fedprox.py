@@ -1,7 +1,5 @@
 """On FedProx' synthetic data, the algorithms come in the order that the authors' program has found."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Our algorithms come to what FLamby has published of its strategies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

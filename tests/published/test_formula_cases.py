@@ -1,7 +1,5 @@
 """Random formulas and conditions against the stored answers of R."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.published.formula_cases import ANSWERS, SEEDS, verdict

@@ -1,7 +1,5 @@
 """The clients of NIID-Bench have the images that the paper gives them, and train on them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

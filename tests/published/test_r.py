@@ -1,7 +1,5 @@
 """`glm`, `cox` and `kaplan-meier` with the defaults of `init`, against R on its own tables; see r/values.R."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import orjson

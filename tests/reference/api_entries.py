@@ -1,7 +1,5 @@
 """Reads the signatures and docstrings of public names and their members."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The tables of docs/reference/commands.md, from the options that each command declares."""
 
-from __future__ import annotations
-
 import inspect
 import io
 from collections.abc import Iterable, Iterator, Sequence

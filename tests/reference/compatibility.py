@@ -1,7 +1,5 @@
 """The table of docs/reference/course-files.md that says which settings go together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfl.rounds.algorithm import Algorithm

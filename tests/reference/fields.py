@@ -1,7 +1,5 @@
 """Reads the fields of settings classes: their types, defaults and docstrings."""
 
-from __future__ import annotations
-
 import re
 import typing
 from collections.abc import Iterable, Iterator

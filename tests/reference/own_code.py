@@ -1,7 +1,5 @@
 """The table of the kinds of own code against the algorithms. tests/course/client/test_matrix.py runs its cells."""
 
-from __future__ import annotations
-
 from p2pfl.course.catalogue import CATALOGUE
 from p2pfl.course.own_code import why_not_own_code
 

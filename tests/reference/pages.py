@@ -3,8 +3,6 @@
 A page marks the place of a table with `<!-- table: NAME -->` and `<!-- end -->`. What stands between them is replaced.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import typing

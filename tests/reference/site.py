@@ -1,7 +1,5 @@
 """A hook of MkDocs. Pages link to files beside docs/, such as examples, so the site gets those too."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

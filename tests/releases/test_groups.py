@@ -1,7 +1,5 @@
 """The folders that groups of earlier releases have left open today, and their program goes on in them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

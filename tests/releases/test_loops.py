@@ -1,7 +1,5 @@
 """The folders of `group.rounds` in formats 6 to 8 open, and their program goes on in them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import runpy

@@ -1,7 +1,5 @@
 """What courses that personalise are measured by: gradient descent on all of a client's examples, a line per step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -1,7 +1,5 @@
 """Fixtures for the tests of rounds."""
 
-from __future__ import annotations
-
 import pytest
 
 

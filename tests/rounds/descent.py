@@ -1,7 +1,5 @@
 """Local training as anyone would write it, for tests that write an algorithm down once more."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -3,8 +3,6 @@
 A new course is one line in the list of test_course.py: the course, its settings, and a topology.
 """
 
-from __future__ import annotations
-
 import asyncio
 import typing
 from collections.abc import Callable, Collection, Coroutine, Sequence

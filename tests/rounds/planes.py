@@ -1,7 +1,5 @@
 """Sites whose rows lie on different planes, and which come and go. Least squares says where any of them should end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

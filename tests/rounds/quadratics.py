@@ -1,7 +1,5 @@
 """Least squares, of which everything is known in closed form."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

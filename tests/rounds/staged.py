@@ -1,7 +1,5 @@
 """A client of a secure aggregation to which something happens in one of its stages."""
 
-from __future__ import annotations
-
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist, Keys

@@ -1,7 +1,5 @@
 """`model.wire = "bfloat16"`: half the bytes, nearly the same model, and the same one everywhere."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

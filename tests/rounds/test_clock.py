@@ -1,7 +1,5 @@
 """The group sets the clock: lone nodes, minorities, paced rounds and the default deadline, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import pairwise

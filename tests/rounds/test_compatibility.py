@@ -1,7 +1,5 @@
 """The compatibility table: it refuses what does not work, and what it lets through can be played."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Mapping

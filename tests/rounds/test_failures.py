@@ -1,7 +1,5 @@
 """Failures within a node, and messages that are sent twice: rounds fail, and nodes continue."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Coroutine, Iterable, Sequence

@@ -1,7 +1,5 @@
 """A `train.function` with `module` and `state` in whole courses: it takes effect, or the course is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 

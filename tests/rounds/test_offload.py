@@ -1,7 +1,5 @@
 """Work on huge models: it may be done anywhere but on the event loop. The tests call all models huge."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A user's algorithm may write to its vectors, keeps its state, and is told of its first mistake."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import traceback

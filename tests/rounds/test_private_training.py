@@ -1,7 +1,5 @@
 """Courses with DP-SGD: examples act only through clipped gradients, and every training is paid for."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from contextlib import closing

@@ -4,8 +4,6 @@ The model normalises its inputs, and each round is one step on all rows. So a si
 weights, and plain torch gives what they must be.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Federated averaging in which the clients from seat 2 on are ones without torch, for a Trial."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A group in a plain `with`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -1,7 +1,5 @@
 """A site loads only the code of its own topology, and a peer does so before its first round."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """What averaging must not change is looked at in an ordinary run, and a bug in it is told."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

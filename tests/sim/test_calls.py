@@ -1,7 +1,5 @@
 """Clients that exist only while they answer give the run of clients that are dialled, asked and dismissed."""
 
-from __future__ import annotations
-
 import tracemalloc
 from random import Random
 from weakref import WeakSet

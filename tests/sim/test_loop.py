@@ -1,7 +1,5 @@
 """The virtual clock: time jumps, asyncio works as ever, threads hold it, a deadlock is named, runs repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

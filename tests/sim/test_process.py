@@ -1,7 +1,5 @@
 """Processes of simulated nodes: whose task is whose, the end of all of them at once, wall clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

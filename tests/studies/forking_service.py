@@ -4,8 +4,6 @@ The service has one more child, named TEMPLATE: a copy of itself from before its
 that copy. It is a child of the service, and has the streams and the process group that the service asks for.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

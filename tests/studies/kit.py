@@ -5,8 +5,6 @@ async with in_memory(tmp_path) as sites:  # east (founder), north and south have
     await sites["north"].approve(view.id)
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -9,8 +9,6 @@ The sum of n such integers is at most n (2^b - 1). A larger sum shows that some 
 way.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The limits of the rule for outliers, and the norms that it compares."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

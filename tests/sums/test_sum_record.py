@@ -1,7 +1,5 @@
 """The record of sums belongs to the data, not to a run."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each fails by an assertion. They do not run in the process of pytest, whose threads could hang a fork.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A forked child holds nothing of a node, and does not disturb it. The programs are in forking.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

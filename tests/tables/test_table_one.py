@@ -1,7 +1,5 @@
 """Table 1 against R and scipy, and what its tests hide."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

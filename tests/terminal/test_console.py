@@ -1,7 +1,5 @@
 """The output on stdout, for people and for hosts."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 

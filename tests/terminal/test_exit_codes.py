@@ -1,7 +1,5 @@
 """Exit codes: as documented, and as errors lead to them."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

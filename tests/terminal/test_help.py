@@ -1,7 +1,5 @@
 """The help is short, shows tables on request, and lists exactly the options that the parser takes."""
 
-from __future__ import annotations
-
 import io
 import re
 from contextlib import redirect_stdout

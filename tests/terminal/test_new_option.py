@@ -1,7 +1,5 @@
 """One new field in one file is an option of the commands, with its help and its reference."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

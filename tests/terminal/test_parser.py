@@ -1,7 +1,5 @@
 """The parser fills a dataclass from a command line, and explains each mistake in one sentence."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import dataclass, field, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """Only requests can be asked."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node
 
 

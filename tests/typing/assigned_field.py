@@ -1,7 +1,5 @@
 """Messages are frozen."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Request
 
 

@@ -1,7 +1,5 @@
 """The whole programming model, as a course's author writes it. Nothing here is a type error."""
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Streams, and replies of several types. Nothing here is a type error."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from p2pfl import Message, Node, Peer, Request, Stream

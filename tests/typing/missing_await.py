@@ -1,7 +1,5 @@
 """A coroutine that is never awaited."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Peer, Request
 
 

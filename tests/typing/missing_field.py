@@ -1,7 +1,5 @@
 """A field without a default that is not given."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Request
 
 

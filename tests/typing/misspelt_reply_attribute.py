@@ -1,7 +1,5 @@
 """A field that the reply does not have."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Request
 
 

@@ -1,7 +1,5 @@
 """A message type that does not exist."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer
 
 

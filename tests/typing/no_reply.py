@@ -1,7 +1,5 @@
 """A request's handler that answers nothing."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer, Request
 
 

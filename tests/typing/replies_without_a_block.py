@@ -1,7 +1,5 @@
 """Replies are read within the block of their requests."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Request
 
 

@@ -1,7 +1,5 @@
 """A reply is a message."""
 
-from __future__ import annotations
-
 from p2pfl import Request
 
 

@@ -1,7 +1,5 @@
 """A statement is not answered."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer
 
 

@@ -1,7 +1,5 @@
 """Who answers a request is a coroutine; a statement can be taken by an ordinary method, which gives nothing."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer, Request
 
 

@@ -1,7 +1,5 @@
 """Replies arrive asynchronously, within their block."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Request
 
 

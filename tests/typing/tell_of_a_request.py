@@ -1,7 +1,5 @@
 """A request is asked, and not told."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Request
 
 

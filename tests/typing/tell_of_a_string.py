@@ -1,7 +1,5 @@
 """Only messages can be told."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node
 
 

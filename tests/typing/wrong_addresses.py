@@ -1,7 +1,5 @@
 """Addresses are text."""
 
-from __future__ import annotations
-
 from p2pfl import Node
 
 Node(listen=7700)  # E: arg-type

@@ -1,7 +1,5 @@
 """A request with one of several replies is answered by one of these, and the asker looks which."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Peer, Request
 
 

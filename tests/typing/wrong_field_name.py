@@ -1,7 +1,5 @@
 """A field that the message does not have."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Request
 
 

@@ -1,7 +1,5 @@
 """A value of another type than the field."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Request
 
 

@@ -1,7 +1,5 @@
 """A handler bound to another message than its parameter."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer, Request
 
 

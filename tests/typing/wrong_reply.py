@@ -1,7 +1,5 @@
 """A handler that answers with another message than the request says."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Peer, Request
 
 

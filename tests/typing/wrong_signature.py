@@ -1,7 +1,5 @@
 """A handler that takes more or less than the message and the peer."""
 
-from __future__ import annotations
-
 from p2pfl import Message, Node, Peer
 
 

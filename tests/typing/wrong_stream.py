@@ -1,7 +1,5 @@
 """A stream is yielded by its handler, read from `peer.stream`, and has parts of one type."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from p2pfl import Message, Node, Peer, Request, Stream

@@ -1,7 +1,5 @@
 """Arrays of torch and numpy are ordinary fields of messages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """Records: any packets in any interleaving come back as they were, and no bytes do harm."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from contextlib import nullcontext

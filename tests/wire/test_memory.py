@@ -1,7 +1,5 @@
 """Large pieces of memory: who looks into one keeps it, and who comes later gets what nobody looks into."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import threading

@@ -1,7 +1,5 @@
 """A program's message may have the name of a built-in one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every message type of the package declares what it reveals, and the table of what leaves has each kind."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages without arrays compare, hash and print like any frozen dataclass."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from itertools import product
 

@@ -1,7 +1,5 @@
 """One packet on its way: it can be told from others, held back, and gone on with at any byte."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st

@@ -13,8 +13,6 @@ No node waits for another inside a handler, so there is no deadlock on any graph
 a neighbour, with the neighbour's model. With course.robust, only one of the two nodes may move, so the sum changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

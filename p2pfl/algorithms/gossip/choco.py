@@ -20,8 +20,6 @@ are needed to send it. They start again every `restart_every` rounds, for links 
 reported distance between nodes is that of the sent vectors, which is zero if the models are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar

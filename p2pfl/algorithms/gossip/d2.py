@@ -18,8 +18,6 @@ c changes if a message is lost at only one end of a link, or if a node continues
 all models then drifts in every round. `restart_every` sets all c to zero from time to time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache

@@ -17,8 +17,6 @@ Deviation: nodes send the differences of their models to the initial model, whic
 c_i, and smaller vectors lose less in compression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar

@@ -9,8 +9,6 @@ over all nodes. The momentum is local, and starts at zero in every round.
 Deviation: messages are not quantized.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from torch import Tensor

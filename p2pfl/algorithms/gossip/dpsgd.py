@@ -15,8 +15,6 @@ With `signed`, a node that sends different models to different neighbours is soo
 `privacy`, nodes learn only the sum of their neighbours' models: see `rounds/secure/neighbourhood.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

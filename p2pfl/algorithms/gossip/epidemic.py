@@ -13,8 +13,6 @@ epidemic-oracle.
 Deviations: a round has several local steps, as is usual. A model that arrives after the end of its round is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping

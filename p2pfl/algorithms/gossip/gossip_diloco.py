@@ -21,8 +21,6 @@ With [compress.up] or course.fragments, nodes stream changes of one common model
 rounds/streaming/, and tests/benchmarks/README.md has the formulas, their sources and the deviations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

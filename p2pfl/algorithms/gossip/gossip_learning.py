@@ -25,8 +25,6 @@ model is at least as old as ours. Models that are sent at the same time go to di
 token. With course.robust, the ages that neighbours claim do not count: a model that passes gets half the weight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -16,8 +16,6 @@ Deviation: if a message is lost at only one end of a link, or a node continues w
 models would drift forever. `restart_every` resets the tracking from time to time, as in D².
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -20,8 +20,6 @@ fpzip. The vector is padded with zeros to a multiple of 2^levels. Running statis
 unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -17,8 +17,6 @@ more steps than others count more, as in D-PSGD. `restart_every` works as in D²
 only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

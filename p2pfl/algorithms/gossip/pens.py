@@ -18,8 +18,6 @@ of comparisons. A node accepts only models of its own neighbours, even if others
 neighbours continues with all nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -12,8 +12,6 @@ be two parallel sequences of rounds for a while, and each node follows the one t
 aggregator sends the model to all nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

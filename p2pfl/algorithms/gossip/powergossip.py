@@ -23,8 +23,6 @@ was used.
 Deviation: a difference of zero gives no basis, so a new one is drawn. The paper keeps the last one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 

@@ -18,8 +18,6 @@ then sends more than it receives, and its w becomes small. It adds min(1, w) tim
 by more than was learned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

@@ -11,8 +11,6 @@ It requires plain SGD, because Adam divides by the size of the gradients, and m 
 Deviations: with several local steps, d is the mean of one step. A node that has not trained in a round keeps its m.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

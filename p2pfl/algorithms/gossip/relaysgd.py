@@ -18,8 +18,6 @@ lose messages, the sum is divided by the number of models in it. A model that do
 the relayed sums and of the average.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -21,8 +21,6 @@ the link. The model of a neighbour that has left or finished its rounds no longe
 others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

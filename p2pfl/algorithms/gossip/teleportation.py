@@ -16,8 +16,6 @@ positions. Nodes that disagree about who is linked may send one node the models 
 model of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -15,8 +15,6 @@ Deviations: a client mixes its own model with the newest global model, not with 
 pulls alpha towards 0, by 0.02 alpha in the gradient.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal

@@ -12,8 +12,6 @@ in the first stage too. The objective of a round follows from the seed. The far 
 The server's own model has the mean of all copies. Clients that have not trained yet get this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

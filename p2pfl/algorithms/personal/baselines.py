@@ -6,8 +6,6 @@
 centralized training, but with the roles and the evaluation of a course. Every node must be able to read all data.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

@@ -4,8 +4,6 @@ T. Li, S. Hu, A. Beirami, V. Smith: "Ditto: Fair and Robust Federated Learning T
 https://arxiv.org/abs/2012.04221. The global model is that of federated averaging (Algorithm 1).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from torch import Tensor

@@ -6,8 +6,6 @@ J. Oh, S. Kim, S.-Y. Yun: "FedBABU: Toward Enhanced Representation for Federated
 https://arxiv.org/abs/2106.06042. Clients fine-tune for 5 epochs, as in the authors' notebook.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

@@ -26,8 +26,6 @@ The server's own model is the first component. A client ends with the component 
 aggregation leaves it out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -11,8 +11,6 @@ after a pass towards the newest mean, which restores the classes that it has few
 The server's own model never changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

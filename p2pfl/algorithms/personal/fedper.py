@@ -16,8 +16,6 @@ The private part starts with the values of the initial model. The server's model
 by itself, so clients evaluate. A client that has never trained first fine-tunes this model; see `finetuned`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -14,8 +14,6 @@ round keeps its prototype.
 The server's own model never changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal

@@ -8,8 +8,6 @@ Learning", ICML 2021, https://arxiv.org/abs/2102.07078.
 Deviation: running statistics of normalisation layers in the body are updated in both phases.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from torch import Tensor

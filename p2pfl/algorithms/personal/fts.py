@@ -17,8 +17,6 @@ draws use the random features too, not the exact process. The kernel is fixed, a
 setting's values. No arm is tried twice while another is untried.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ is the last model of each cluster; the authors' program reports each client's be
 The server's own model is that of the largest cluster. Clients that have not trained yet get this one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

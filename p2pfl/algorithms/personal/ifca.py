@@ -7,8 +7,6 @@ client trains the one with the lowest loss on its examples. The server averages 
 The server's own model is that of the cluster whose updates had the most weight in the last round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -14,8 +14,6 @@ Deviations: after the last batch of a round, the first one is used again. Update
 In the paper, all clients have the same weight, as with `weights = "equal"`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

@@ -16,8 +16,6 @@ sampled clients train. The others keep the personal model of their last training
 model.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 

@@ -15,8 +15,6 @@ of differences; the mean is the same. A client that has lost its moments, for ex
 starts with new ones. Running statistics of a model have no gradient and are averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending

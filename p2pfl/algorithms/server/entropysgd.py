@@ -14,8 +14,6 @@ Its update is `mu`, as if the paper's eta gamma were 1: the whole way from `x`. 
 runs with models that overfit.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ Bonawitz et al.: "Towards Federated Learning at Scale: System Design", MLSys 201
 Deviation: a cohort is drawn from the clients that are linked at the start of the round.
 """
 
-from __future__ import annotations
-
 from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.server.settings import FedAvgSettings

@@ -25,8 +25,6 @@ with the same work. `course.concurrency = 2` avoids this, because the updates ar
 clients train at a time.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal

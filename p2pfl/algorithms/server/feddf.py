@@ -8,8 +8,6 @@ Deviations: the server trains with the settings of [train] for a fixed number of
 by a validation set. An architecture without an update in a round is distilled from its last model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

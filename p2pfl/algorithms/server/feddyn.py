@@ -13,8 +13,6 @@ means are weighted, and |S|/N is the cohort's share of all examples. A client ta
 counted. Once a client has missed three turns, h and all g_k begin again at zero, and N counts the remaining clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 

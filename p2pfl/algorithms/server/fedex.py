@@ -27,8 +27,6 @@ result: s is its loss relative to the loss before training, the baseline a runni
 paper's adaptive step size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Deviations: FederatedScope's server computes the second term and returns only it
 link. Here the clients compute it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

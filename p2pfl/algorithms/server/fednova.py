@@ -18,8 +18,6 @@ clients with many examples, because they take more steps. In few rounds on skewe
 FedNova.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -14,8 +14,6 @@ gradient and are averaged. The server's learning rate may change over the rounds
 clients, as in `fedper`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -10,8 +10,6 @@ of each cohort are stragglers; here, each client draws by seed whether it is one
 averaging that accepts the partial work of stragglers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random

@@ -14,8 +14,6 @@ Deviations: a client sends the embeddings of 64 random nodes, so that all messag
 trained by Adam, without dropout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -13,8 +13,6 @@ This helps once training only fluctuates. While each round still improves the mo
 federated averaging is better.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

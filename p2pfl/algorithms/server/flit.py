@@ -15,8 +15,6 @@ The terms are those of single examples; FederatedScope takes the means of a batc
 mode, because dropout would drown the small step that finds the worst change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

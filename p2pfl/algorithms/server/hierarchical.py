@@ -7,8 +7,6 @@ The root is the server of federated averaging, with the edges as its clients. Th
 averaging. Only the edge is new. With masked sums, each edge has sessions with its clients, and passes on their mean.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

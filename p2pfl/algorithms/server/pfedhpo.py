@@ -16,8 +16,6 @@ client's reward is the share of its held-out loss that its own training removes,
 Its advantage is the reward less a running mean of its earlier ones, scaled to a mean square of 1 in each round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

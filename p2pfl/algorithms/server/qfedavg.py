@@ -16,8 +16,6 @@ The steps are shorter than those of federated averaging, so the overall accuracy
 clients with the worst results matter more than the mean.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -15,8 +15,6 @@ paper's mean of the clients' losses. A client takes back an update that has not 
 all c_i. Once a client has missed three turns, c and all c_i begin again at zero, and N counts the remaining clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

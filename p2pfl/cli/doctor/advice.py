@@ -1,7 +1,5 @@
 """The advice of `p2pfl doctor`: one sentence for each problem, with its fix."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

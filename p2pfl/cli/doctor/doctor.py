@@ -1,7 +1,5 @@
 """The command `p2pfl doctor`: tests whether other nodes are reachable and compatible, and gives advice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Examines peers for `p2pfl doctor`: reachability, identity, software, round trip and bandwidth."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The findings of `p2pfl doctor` about one peer, and the reasons for failed links."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tests TCP connections to every IP address of a host name, the first step of examining a link."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -4,8 +4,6 @@ The roles are the real ones, and all follow the protocol. So the result has the 
 compression, and of a masked sum it has only the sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The attacker knows the course, and has examples of the same kind that nobody trains on: the test part.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Simulates a vertical course, and counts the cells that seat 0 recovers, and the labels that a passive party does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

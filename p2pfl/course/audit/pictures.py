@@ -1,7 +1,5 @@
 """Writes the results of an audit as one self-contained HTML page, with true examples beside recovered ones."""
 
-from __future__ import annotations
-
 import base64
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Names the protection of an audited course, and says which attacks it does not limit."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:

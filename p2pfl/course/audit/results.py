@@ -1,7 +1,5 @@
 """The findings of attacks, for audits of every kind of course. No torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple

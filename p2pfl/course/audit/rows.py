@@ -1,7 +1,5 @@
 """Simulates a course on tables or a vertical one, and counts the rows that its nodes recover from what they receive."""
 
-from __future__ import annotations
-
 import math
 import time
 from abc import ABC, abstractmethod

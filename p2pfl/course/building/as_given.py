@@ -3,8 +3,6 @@
 The readers know no model, and prepare arrays for the built-in ones. This undoes that, or names it in a note.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Prepares a course on a host that has neither data nor a model to run, because the sites' own code has them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Says how a course with noise reads each column. That follows from its settings, and from no table."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

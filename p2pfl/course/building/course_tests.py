@@ -1,7 +1,5 @@
 """The test rows of a simulated course whose sites each bring their own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Calls the user's function that `data.source` names, and describes its errors."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable

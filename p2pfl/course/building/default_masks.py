@@ -1,7 +1,5 @@
 """The masks that a course takes on hosts if it does not name its privacy. A simulation has nobody to hide from."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

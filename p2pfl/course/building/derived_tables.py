@@ -1,7 +1,5 @@
 """Applies data.derive, data.where, data.use and course.formula to a table that has been read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Completes the graph of a host with FedGCN's sums, before its first round."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

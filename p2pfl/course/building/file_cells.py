@@ -1,7 +1,5 @@
 """The cells of a table of new rows, which predictions repeat in the format of their file. No torch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from p2pfl.data.table_readers.cells import Grid

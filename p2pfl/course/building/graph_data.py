@@ -1,7 +1,5 @@
 """The data of courses whose model takes the edges of one graph: each seat gets the part of it that it knows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prepares a course whose seats train a model on different examples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

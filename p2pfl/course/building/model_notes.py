@@ -1,7 +1,5 @@
 """Notes about the examples and the model of a course that trains one, and entries for its report."""
 
-from __future__ import annotations
-
 import importlib.util
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Reads new data for a trained model, with the columns, categories and scale that it was trained with."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Notes for the user about a course and its data."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.course.config import Config, idle_notes

@@ -1,7 +1,5 @@
 """Finds the harms in the halves of a user's algorithm: attributes that a restart loses, and replies without cover."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from p2pfl.rounds.algorithm import Remembering

@@ -1,7 +1,5 @@
 """Calls the user's functions that load or divide examples: `data.source` and `partition.scheme` can name one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

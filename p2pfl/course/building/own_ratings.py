@@ -4,8 +4,6 @@ They agree on the items that one of them may name. All other items, and all user
 with rows for its own, and the tensors with these rows stay there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the tables of vertical parties by their ids. A party that resumes gets its table as the run began with it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

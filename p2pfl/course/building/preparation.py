@@ -1,7 +1,5 @@
 """Decides how the data of a course are scaled: by pooled statistics, by public ones, or by those of one data set."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from fractions import Fraction

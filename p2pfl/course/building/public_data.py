@@ -1,7 +1,5 @@
 """The public examples of `data.public`: a share of the training part, or a file without labels that all hosts have."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

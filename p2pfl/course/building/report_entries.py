@@ -1,7 +1,5 @@
 """The entries of a run's report that follow from its setup."""
 
-from __future__ import annotations
-
 from p2pfl.course.building.setup import Setup
 from p2pfl.course.run_files import COMMON_MODEL
 from p2pfl.rounds.gossip.settings import GossipSettings

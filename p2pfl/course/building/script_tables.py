@@ -1,7 +1,5 @@
 """Reads the course that a script's command names, as tables that have only what the user has written."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

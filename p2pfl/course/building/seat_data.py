@@ -1,7 +1,5 @@
 """The training examples of every seat: a partition of one data set, or files of the seats' own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Derives the topology of a course, the seats that have examples, and the statistics that they share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

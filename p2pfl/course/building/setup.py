@@ -1,7 +1,5 @@
 """A prepared course, which creates the roles of every seat."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Builds a model for each site with its own ratings, in which the rows of its private ids stay at the site."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

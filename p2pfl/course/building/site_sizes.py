@@ -1,7 +1,5 @@
 """Tells whether the sites of a course differ so much in size that their weights decide what it learns."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from p2pfl.course.building.setup import Setup

@@ -1,7 +1,5 @@
 """Reads the tables of a course that works on tables: all rows, in float64, with their missing cells."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prepares a course on tables, which has no data set and no model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

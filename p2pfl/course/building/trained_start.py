@@ -1,7 +1,5 @@
 """Recognises first weights that were trained on the data as they are, and that standardising would spoil."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -4,8 +4,6 @@ Every node builds the general model, that of [model] for [data]. The tensors tha
 shapes that they have there, and they start with the same numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

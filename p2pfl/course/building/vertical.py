@@ -1,7 +1,5 @@
 """Prepares a course whose parties have different columns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

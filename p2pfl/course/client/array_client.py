@@ -4,8 +4,6 @@ The client gets the course from its peers, like any host. If clients only train 
 no torch. In all other courses it becomes an ordinary node, whose roles hand their trainings to the function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Gives a host the rule of sums/absences for a masked course, with its record in the folder of the run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

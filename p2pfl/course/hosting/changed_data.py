@@ -1,7 +1,5 @@
 """Records the rows of a host before it trains on them, and finds out whether they are those of its last start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

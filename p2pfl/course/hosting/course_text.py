@@ -1,7 +1,5 @@
 """Writes the course that a hub sends to others, and checks a received one against this host's data and code."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any

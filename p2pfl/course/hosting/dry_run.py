@@ -1,7 +1,5 @@
 """Collects what `--dry-run` shows. It takes no seat, makes no run folder, and sends nothing about data."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A host that was killed resumes its run. It finds the run folder by the name of t
 keeps its seat.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

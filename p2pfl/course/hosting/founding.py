@@ -4,8 +4,6 @@ A hub that can prepare the course from its own data does so, and then gives seat
 a *draft* of the course, and completes that once others have described their data or brought the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fits the saved state of a site to a model that has gained rows for new users or items since it was saved."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A simulated world whose nodes get into their run as hosts do: through the enrolment, and with real run folders."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Checks and loads a course between the steps of joining, for a host with its own data or an external model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

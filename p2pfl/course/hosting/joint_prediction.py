@@ -1,7 +1,5 @@
 """Predicts on hosts with a vertical model: each party runs this with its own table and its own part of the model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import replace

@@ -3,8 +3,6 @@
 If the peers include the host itself, all hosts may have the same command. They then vote for a founder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ It has lost the members' addresses too. So it cannot know at its start whether a
 It gives that up, as long as it has no round, once a member shows the run that lives.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace

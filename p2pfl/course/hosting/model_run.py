@@ -1,7 +1,5 @@
 """The run of one seat on a host in a course with a model: its compute, its verdict, and the final model."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

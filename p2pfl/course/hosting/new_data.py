@@ -1,7 +1,5 @@
 """Reads the data of a site again whenever they change, while an endless course goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The options of `p2pfl node`, `host` and `join`, and the parser of their command lines."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Adapts a course file to a host with a file of its own: the host uses all its rows, and may say how they are read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

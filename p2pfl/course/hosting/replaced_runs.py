@@ -1,7 +1,5 @@
 """Makes a node leave a run that would never end, because its server has begun another one or has lost its key."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

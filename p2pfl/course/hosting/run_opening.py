@@ -1,7 +1,5 @@
 """Loads a course on a host, whether it founds or joins it: reads its data, opens its folder and its privacy ledger."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

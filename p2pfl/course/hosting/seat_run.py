@@ -1,7 +1,5 @@
 """The run of one seat on a host, from its enrolment to its report. A method on tables needs nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext

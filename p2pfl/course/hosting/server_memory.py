@@ -1,7 +1,5 @@
 """Warns a server, whose sites bring the model, before a run that cannot fit into this host's memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl.course.building.seats import training_seats

@@ -1,7 +1,5 @@
 """Reads the data of this site for a course, as far as its policy allows, and finds the facts that the policy needs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ Code never travels, so each host has its own copy of a user's model, algorithm o
 the hosts compute different things, and nobody would know why their models differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

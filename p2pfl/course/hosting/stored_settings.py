@@ -1,7 +1,5 @@
 """Finds the unfinished run of a course file, also after an upgrade that has added settings or changed defaults."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from dataclasses import replace

@@ -5,8 +5,6 @@ there for the course. Hosts that all have the file vote for their hub. Data and 
 this host itself.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Reads the newest weights of an unfinished course whose model only the sites' own code can run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Checks from the source code of roles that their messages fit together. No code of the course is run."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The message flow of a course, with its text form and its drawings as SVG and Mermaid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

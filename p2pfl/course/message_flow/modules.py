@@ -1,7 +1,5 @@
 """Imports a module that a user names by its path or its dotted name."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

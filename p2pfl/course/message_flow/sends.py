@@ -5,8 +5,6 @@ Functions and classes that the role calls are read too, if they are in its own m
 p2pfl.group, p2pfl.sums, p2pfl.rounds, p2pfl.algorithms or p2pfl.tables.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """The table of everything that can leave a site. It makes the terms that a user reads, and bars all other messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal

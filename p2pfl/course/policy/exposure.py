@@ -4,8 +4,6 @@ A number shows a row if it, or its difference from another number, has fewer tha
 value of theirs. Masks do not help against that: they hide the site of a row, and not the row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """Writes a policy.toml with all rules explained."""
 
-from __future__ import annotations
-
 import dataclasses
 import textwrap
 

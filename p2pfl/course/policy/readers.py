@@ -1,7 +1,5 @@
 """Says who can read the update of one node. No answer promises more than the table in docs/explanation/privacy.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks a course against the policy of a site."""
 
-from __future__ import annotations
-
 import shlex
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence

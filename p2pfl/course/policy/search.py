@@ -4,8 +4,6 @@ The hub announces the search with the course of each trial. A user accepts it by
 without the searched settings, of their values, and of the number of trials. Nothing here needs torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Mapping

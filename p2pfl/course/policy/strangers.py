@@ -4,8 +4,6 @@ A sum hides a site only among others that are real. Under a server and in gossip
 they are. Peers also know each other by their list of addresses; see sums/known_hosts.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

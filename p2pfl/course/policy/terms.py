@@ -1,7 +1,5 @@
 """The terms of a course: how it protects a site that trains, as far as its settings show."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Words the terms of a course for the person who answers for a site's data."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Shows the progress of a round whose training takes long."""
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Recognises the events that only count a round. A progress bar shows them, and logs leave them out."""
 
-from __future__ import annotations
-
 from p2pfl.node.events import Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.tables.sums.events import QuestionAnswered

@@ -1,7 +1,5 @@
 """Formats metrics and commands for people."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Finds the signs that a training has diverged, names the likely cause, and remembers a sound model. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The run folder that the submitter of a script's job fetches: its rounds, its model and this report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

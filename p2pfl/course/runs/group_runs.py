@@ -1,7 +1,5 @@
 """Reads the runs in the folder of a group's member, in the terms of a course's. Loads the group's code only for one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

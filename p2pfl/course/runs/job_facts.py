@@ -1,7 +1,5 @@
 """Words what has made a fetched run, and what has gone wrong in it. The texts may come from peers."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Names fetched jobs by what differs between them, since their ids tell a reader nothing."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

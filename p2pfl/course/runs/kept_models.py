@@ -1,7 +1,5 @@
 """Keeps the models of single rounds in the run folder."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A result may come from a peer or a file. Only `CATALOGUE` decides which class reads it, and which files it makes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

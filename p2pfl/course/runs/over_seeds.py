@@ -1,7 +1,5 @@
 """Summarises runs that differ only in their seed, for searches, reports and sweeps. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Self

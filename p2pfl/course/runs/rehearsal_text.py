@@ -1,7 +1,5 @@
 """The summary of a simulated script, for people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from p2pfl.course.runs.rehearsals import Rehearsal

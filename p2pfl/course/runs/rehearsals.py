@@ -5,8 +5,6 @@ site-0/state/           the folder of a member, as on a host
 alone/site-0/state/     the same for each baseline
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

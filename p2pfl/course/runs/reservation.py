@@ -1,7 +1,5 @@
 """Tells whether a run folder is in use: its node holds the lock of its log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

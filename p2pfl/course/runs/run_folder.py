@@ -22,8 +22,6 @@ runs/fedavg-1a2b3c-20260102-030405/
 In an endless course, the other files of lines keep only their newest lines. Nothing here needs torch.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging

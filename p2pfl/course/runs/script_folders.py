@@ -1,7 +1,5 @@
 """Finds the members and the record in the folder of a simulated or launched script; see rehearsals.py."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Reads the results of runs from their folders, and summarises them for a comparison. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

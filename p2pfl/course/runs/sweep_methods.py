@@ -1,7 +1,5 @@
 """Turns the runs in the folder of a sweep into methods, and says which one is ahead. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

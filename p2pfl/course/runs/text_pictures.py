@@ -1,7 +1,5 @@
 """Draws the pictures of a result with ASCII characters, for a terminal or a log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.cells import cell_len, set_cell_size

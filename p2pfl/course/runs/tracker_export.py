@@ -8,8 +8,6 @@ All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy
 `round/bytes` for measurements of a round. The step is the round. The numbers of a group are `pooled/NAME`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

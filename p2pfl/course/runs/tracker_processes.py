@@ -3,8 +3,6 @@
 They never slow or stop the run.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Reads the verdict of a stored run, and says where metrics come from training rows. Needs no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Adds the roles of `simulate(roles=...)` to the nodes of one simulated world."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from p2pfl.node.own_roles import SeatRoles, roles_at

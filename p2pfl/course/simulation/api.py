@@ -1,7 +1,5 @@
 """Simulates a course for a program or a notebook: logs its notes, and gives back objects."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Makes a course of the arguments of `p2pfl.simulate`, which may be objects of the calling program."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass, replace

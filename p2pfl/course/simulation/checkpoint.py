@@ -5,8 +5,6 @@ next world begins with the saved states of the roles, even if the process was no
 gives the same bytes as an uninterrupted one. The file is not trusted: it is read as data, never executed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a small, fast course under a schedule of faults, and reports the invariants that it violates."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence

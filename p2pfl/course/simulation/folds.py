@@ -4,8 +4,6 @@ The interval of the mean allows for the rows that the trainings share: C. Nadeau
 Generalization Error", Machine Learning 52, 2003, https://doi.org/10.1023/A:1024068626366.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Makes the courses of a sweep comparable, and says in what they still differ."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

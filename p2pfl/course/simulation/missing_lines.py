@@ -1,7 +1,5 @@
 """Limits the lines about missing updates, of which one round may have a million."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 

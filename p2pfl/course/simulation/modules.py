@@ -1,7 +1,5 @@
 """Turns the final vectors of a simulation into torch modules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType
 

@@ -1,7 +1,5 @@
 """Shows simulations in a notebook: the progress of a running one, and the rounds of a finished one."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Collects the notes of a simulation. The command line prints them, and a program gets them in its log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from itertools import islice

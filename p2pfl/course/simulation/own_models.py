@@ -1,7 +1,5 @@
 """Stores the models with which single seats of a simulation end."""
 
-from __future__ import annotations
-
 from p2pfl.course.build import Setup
 from p2pfl.course.runs.run_folder import RunFolder
 from p2pfl.course.simulation.run import Outcome

@@ -7,8 +7,6 @@ The samples are taken by a signal, not by a thread. Another thread runs only whe
 interpreter lock, mostly in torch and in select(), and would see little else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The contents of a simulation's report.json."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import orjson

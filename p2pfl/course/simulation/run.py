@@ -1,7 +1,5 @@
 """Simulates a prepared course in one process, on virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field, replace

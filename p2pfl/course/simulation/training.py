@@ -1,7 +1,5 @@
 """The part of a simulation that only a course with a model has: computes, checks, and the final model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Collects the status of one node, and keeps it in the run folder. Nothing here needs torch."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import threading

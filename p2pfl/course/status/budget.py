@@ -1,7 +1,5 @@
 """The privacy budget of a node for its status: what is spent, and for how many rounds the rest is enough."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Follows the peers of a course among peers over time: who is slow, and who is left out of the sums."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

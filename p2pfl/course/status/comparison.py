@@ -1,7 +1,5 @@
 """Compares runs for a page: one sentence, curves, the result of each client, and a table. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

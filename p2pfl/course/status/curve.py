@@ -1,7 +1,5 @@
 """The curve of a run: its most telling metric by round, in bounded memory."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

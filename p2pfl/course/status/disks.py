@@ -1,7 +1,5 @@
 """Tells the nodes that get this node's updates when it cannot save its rounds, and hears the same from others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

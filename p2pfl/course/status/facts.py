@@ -1,7 +1,5 @@
 """What the status needs to know about a course and one seat in it. Nothing here needs torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Writes a comparison of runs as one self-contained HTML file, with a table and charts, in the live page's look."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 from typing import Any

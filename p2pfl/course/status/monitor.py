@@ -1,7 +1,5 @@
 """The pages of a node in a course, with its stored runs and with what it has sent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Reads the facts for the status from a prepared course."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING

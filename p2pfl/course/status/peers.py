@@ -1,7 +1,5 @@
 """Describes the other nodes of a course as one node sees them: their links, and where their updates are."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Follows the rounds of a node through its events and messages, whatever the algorithm."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Counts and reads what has left this host, as sent.jsonl of the run folder records it."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Words a status: the sentence that says how the run stands, and the lines around it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfl.course.runs.verdict_lines import OWN_MODELS_NOTE

@@ -3,8 +3,6 @@
 The simulation's event loop runs on virtual time, so another thread serves the page. It only reads finished statuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

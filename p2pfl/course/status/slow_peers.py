@@ -1,7 +1,5 @@
 """Knows the slow peers of a course among peers. Only the leader sees how long each takes, so it tells the others."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Makes the status of a run from its folder. Needs no torch."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes the status of a group's member from its folder."""
 
-from __future__ import annotations
-
 import time
 from functools import lru_cache
 from pathlib import Path

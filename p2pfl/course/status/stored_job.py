@@ -1,7 +1,5 @@
 """Makes the status of a run that the submitter of a script's job has fetched, in the form of a group's."""
 
-from __future__ import annotations
-
 import time
 
 from p2pfl.course.runs.job_facts import counted_sites

@@ -1,7 +1,5 @@
 """Answers /live/runs: the list of stored runs, the status of one, or the comparison of several."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Makes the results and the status of a simulated or launched script from its folder."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Colours are CSS classes (`.s0` to `.s7`), which the style sheet of the page defi
 patterns distinguish lines whose colours repeat.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

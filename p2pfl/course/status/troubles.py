@@ -1,7 +1,5 @@
 """Words the troubles of a node: what is wrong since when, what it means, and what to do."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

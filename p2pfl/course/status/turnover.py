@@ -1,7 +1,5 @@
 """Follows who comes and goes around one node of an open course, in bounded memory."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping

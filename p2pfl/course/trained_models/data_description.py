@@ -1,7 +1,5 @@
 """Describes the data of a model for its run folder, so that new examples can be prepared in the same way."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

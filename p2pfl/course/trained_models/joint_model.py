@@ -1,7 +1,5 @@
 """The model of a vertical course: each party has a part of it. The folder of a simulation has them all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Predictions as columns that people can read. No torch."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

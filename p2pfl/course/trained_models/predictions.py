@@ -1,7 +1,5 @@
 """Turns the outputs of a network into predictions that people can read."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Finds the rows of a trained model for users and items that are given by their ids."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The table that an exported model takes, and made-up rows of it on which the export is tried."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

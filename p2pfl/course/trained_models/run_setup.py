@@ -1,7 +1,5 @@
 """Prepares the course of a stored run again, with its data."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The model of a method on tables as a torch module."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

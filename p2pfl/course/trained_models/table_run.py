@@ -1,7 +1,5 @@
 """Opens the model that a method on tables has left in report.json, and applies it to new rows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets a trained model take batches as its tokenizer pads them. In training, PADDING fills the ends of the rows."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import cached_property

@@ -4,8 +4,6 @@ The weights are read from safetensors, never unpickled. Code that the course nam
 simulation of the course.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager

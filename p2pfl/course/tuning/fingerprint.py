@@ -4,8 +4,6 @@ A function counts with its code, defaults, closure and the globals that it names
 numbers. The code of installed packages counts by name and version. Other objects count as `copy` would see them.
 """
 
-from __future__ import annotations
-
 import copyreg
 import dis
 import importlib.util

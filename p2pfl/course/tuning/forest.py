@@ -8,8 +8,6 @@ ranks, so one diverged trial does not hide the differences between the others. T
 points, without SMAC's local search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from random import Random

@@ -12,8 +12,6 @@ A promoted trial continues from its last round. Deviation: rounds are rounded up
 the end of the course, even if its number of rounds is no power of `eta`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

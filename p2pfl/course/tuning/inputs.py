@@ -1,7 +1,5 @@
 """Hashes what a trial reads besides its settings, so that a search never mixes results of different data or code."""
 
-from __future__ import annotations
-
 from os.path import isfile
 from pathlib import Path
 from typing import Any

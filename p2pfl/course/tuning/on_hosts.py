@@ -1,7 +1,5 @@
 """Runs a search as the hub of real sites. Its trials are ordinary runs, one after the other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

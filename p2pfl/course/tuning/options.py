@@ -1,7 +1,5 @@
 """Parses `--over NAME=VALUES` of `p2pfl tune`, and makes the configuration of each trial."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ runs/tune-fedavg-1a2b3c/
     best.toml       the course file of the best trial
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Runs a search: gives steps of trials to free processes, records their results, and shows the progress."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace

@@ -4,8 +4,6 @@ Functions and classes travel by name, and the worker imports their files again. 
 since its own import, as under `if __name__ == "__main__":`, would silently have another value in the worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

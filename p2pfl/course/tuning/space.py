@@ -1,7 +1,5 @@
 """The search space of `p2pfl tune`: a range of numbers or a list of values for each setting."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`p2pfl.sweep`: simulates each of several algorithms with each of several seeds."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping

@@ -5,8 +5,6 @@ runs/table/LABEL/           the record of a search (see record.py), whose trials
         outcome.safetensors the `Outcome`: its vectors, and all else as JSON in the header
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

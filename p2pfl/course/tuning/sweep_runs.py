@@ -9,8 +9,6 @@ Where forks cannot train, as on a host with a GPU, each worker is a new interpre
 that again. It ends with the run, and so frees its part of the device.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import multiprocessing

@@ -7,8 +7,6 @@ H. Larochelle, R. Adams: "Practical Bayesian Optimization of Machine Learning Al
 https://arxiv.org/abs/1206.2944. Deviation: Optuna fits the kernel's parameters, and does not integrate over them.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Finds the smallest trees that lose nothing on one site's rows. The sums of small trees show fewer single rows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs the trials of a search. Each is a simulation with its own run folder, in a separate process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

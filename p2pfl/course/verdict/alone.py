@@ -1,7 +1,5 @@
 """Trains the models that a course is compared with: one at each site alone, and one on all rows in one place."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The test rows have far more zeros than the training rows. So even a good model has a higher RMSE than guessing.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The findings of a verdict, and the sentences that tell them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Makes the verdict of a run from its final models, for a simulation or for one host."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

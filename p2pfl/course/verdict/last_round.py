@@ -1,7 +1,5 @@
 """The quality of a model that the verdict does not measure itself, from the metrics of the last round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Makes the verdict on the model of a method on tables. The method itself has pooled the metrics, in its last sum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ answers for one such set only. In an elected course the leader adds, and its suc
 after the last round for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

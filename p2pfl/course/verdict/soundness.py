@@ -3,8 +3,6 @@
 Each host judges by its own trainings and its own rows. Nothing leaves it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Sources: https://keras.io/api/datasets, https://medmnist.com, https://pytorch-geometric.readthedocs.io.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Each takes a batch, draws anew for each example from torch's default generator, 
 Images are (examples, channels, height, width). Nothing is clamped, because the values may be standardised.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Collects the fields of examples in temporary files, and finds out which of them are uneven."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

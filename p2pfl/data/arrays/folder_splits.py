@@ -3,8 +3,6 @@
 The library knows only lower-case names, and takes all files for training if it sees none.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Linked folders within a class are left out. Of 16 bits the upper 8 are kept, unless no image has a value above 255.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any

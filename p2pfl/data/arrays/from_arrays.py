@@ -1,7 +1,5 @@
 """Makes a data set of arrays, whatever they come from: files, other libraries, or the user's own code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads objects of PyTorch Geometric, without importing it: one graph, or many graphs that are each an example."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describes one image of a folder: as its file has it, and as the model gets it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

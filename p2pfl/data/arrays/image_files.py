@@ -1,7 +1,5 @@
 """Finds the images of a folder, their classes and their parts, and keeps account of all that is left out."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Finds the person or the natural id of an image in its path, by a pattern such as `{id}/*` or `{id}_*.png`."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Turns images into numbers, as viewers show them: upright, on white. No image changes the numbers of another."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Makes a data set of a folder of images, which has a sub-folder for each class."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the inputs and the label in what the user's code gives: in pairs, longer tuples and dicts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads labels of any shape: one for each row, several for a row, or one for each token or pixel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

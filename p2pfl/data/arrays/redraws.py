@@ -1,7 +1,5 @@
 """Finds out whether a user's `Dataset` gives other examples each time, which reading it once would freeze."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Keeps the examples of a user's `Dataset` or `DataLoader` apart, as DP-SGD needs: each is read once, and alone."""
 
-from __future__ import annotations
-
 import copy
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

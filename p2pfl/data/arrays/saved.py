@@ -1,7 +1,5 @@
 """Reads data sets of Hugging Face's library `datasets`: from the hub, from `save_to_disk`, or in memory."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Callable, Iterable, Mapping
 from itertools import takewhile

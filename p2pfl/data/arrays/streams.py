@@ -1,7 +1,5 @@
 """Reads examples that come one after the other, and may need more memory than there is, into a temporary file."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds the arrays of an .npz file or a dict that become no part of the data set."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes expressions for a course with noise, in which no row may change the value of another or cause an error."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

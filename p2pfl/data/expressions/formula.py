@@ -3,8 +3,6 @@
 The terms are expanded as R's `terms` does it, and each step has a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache

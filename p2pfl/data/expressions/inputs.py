@@ -1,7 +1,5 @@
 """Collects the columns of a table that the expressions of a course read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

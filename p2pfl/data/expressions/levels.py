@@ -3,8 +3,6 @@
 No cell is read, so all sites agree on it, and it is public in a course with noise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Brings the operands of an expression to one kind. Numbers see the codes of a labelled column, texts its labels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Functions of R that numpy lacks, or computes in another way."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

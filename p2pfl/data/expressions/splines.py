@@ -1,7 +1,5 @@
 """The bases of splines with fixed knots. They equal those of `bs` and `ns` in R, also beyond the bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ Within an expression, infinities remain as in R, so that `log(0) < 1` is true.
 Errors depend only on whole columns of the file, never on the rows that a condition picks, and they quote no cell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce

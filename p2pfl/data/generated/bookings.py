@@ -1,7 +1,5 @@
 """Generates instructions to try language models with: messages to four restaurants, and the booking in each."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Reads the edges of a graph from the .npz file of its nodes, and the masks for training and testing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path

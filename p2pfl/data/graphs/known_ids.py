@@ -1,7 +1,5 @@
 """Gives the nodes and relations of links the rows that they have in a run, whatever the source has now."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

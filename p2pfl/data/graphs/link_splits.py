@@ -1,7 +1,5 @@
 """Reads links that PyG's `RandomLinkSplit` has divided: each part has its own examples, and its own edges."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

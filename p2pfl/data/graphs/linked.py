@@ -12,8 +12,6 @@ single nodes. When a data set is dealt to hosts, each of them has all of it on d
 computes what it would receive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

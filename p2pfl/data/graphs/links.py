@@ -1,7 +1,5 @@
 """Examples that are the links of a graph: a model predicts their relation, or whether there is a link at all."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The features of atoms and bonds are fixed, and do not depend on the data. So all sites agree on them without a message.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ itself and one for each neighbour. Terms are integers, so that hosts and a simul
 sums are masked and not encrypted, and a sum with a single foreign term is withheld, because it would be that term.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Divides a graph among clients, for models that take edges. Each client gets a data set of what it knows."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

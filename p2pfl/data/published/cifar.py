@@ -1,7 +1,5 @@
 """Reads CIFAR-10 and CIFAR-100 in their published formats, https://www.cs.toronto.edu/~kriz/cifar.html."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

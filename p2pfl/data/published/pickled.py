@@ -5,8 +5,6 @@ text, lists, dicts, numpy's arrays and scipy's sparse matrices. Bytes become tex
 because Python 2 did not distinguish them.
 """
 
-from __future__ import annotations
-
 import operator
 import pickletools
 import re

@@ -3,8 +3,6 @@
 Z. Yang et al., "Revisiting Semi-Supervised Learning with Graph Embeddings", ICML 2016, https://arxiv.org/abs/1603.08861.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -7,8 +7,6 @@ The features of a node are its label, one-hot. Without labels they are its attri
 one-hot. Edges are treated alike, but may have no features.
 """
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the examples of a data set that are copies of each other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Recognises the rows that a run has used before, wherever they are now, and keeps each in its part."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

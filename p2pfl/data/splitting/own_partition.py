@@ -1,7 +1,5 @@
 """Partitions by a function of the user: the examples that it can look at, and the checks of its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

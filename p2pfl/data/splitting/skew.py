@@ -1,7 +1,5 @@
 """Measures and shows how uneven a partition is: as numbers, as a table, and as a picture."""
 
-from __future__ import annotations
-
 import colorsys
 import math
 from collections.abc import Iterator, Sequence

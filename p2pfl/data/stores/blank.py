@@ -1,7 +1,5 @@
 """Examples of zeros that fit a schema, to build the model of a host without data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -1,7 +1,5 @@
 """The store of named tensors. Those of uneven length are kept as values and offsets, and padded for each batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

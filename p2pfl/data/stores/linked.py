@@ -1,7 +1,5 @@
 """The store of one graph, as far as its holder knows it. The examples are its nodes, or its links."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property

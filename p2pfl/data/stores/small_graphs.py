@@ -1,7 +1,5 @@
 """The store of examples that are whole graphs, such as molecules. A batch is one graph with a component for each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ the cells, in UTF-8, UTF-16 or Windows-1252. Each may be gzipped. Text that pola
 differently is read by the csv module, which gives the line of a mistake.
 """
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

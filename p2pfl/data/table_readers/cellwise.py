@@ -4,8 +4,6 @@ Otherwise one person could change what all other rows add, and epsilon would be 
 column has numbers or texts, and a cell that does not fit is missing. Notes may depend on all cells: they stay here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The cells of one column of a file, and their conversion, with errors that name the line."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ A column holds dates if most of its cells do. A time of day is a fraction of a d
 Other cells decide whether 01/02/2024 begins with the day or with the month.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

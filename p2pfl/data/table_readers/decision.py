@@ -1,7 +1,5 @@
 """A setting that `p2pfl init` proposes. This module loads no polars."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps what a file or a data frame declares about a column, so that only the rest is guessed."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

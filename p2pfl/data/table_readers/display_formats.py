@@ -4,8 +4,6 @@ A display format tells which of them a number is, and nothing else: a date that 
 time, and a duration of 30 hours stays one.
 """
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads a table as numbers: numbers as they are, dates as days, other columns one-hot, and one as the label."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Brings the types of pandas over to polars: categories with their order, and the precision of floats."""
 
-from __future__ import annotations
-
 import io
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes a data set of a table: of a file, or of the data frames of polars and pandas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds out how a column is read: as its file or the course declares, and otherwise by its cells."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

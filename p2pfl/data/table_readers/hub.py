@@ -1,7 +1,5 @@
 """Gives the splits of an `hf:` source to the reader of tables, if their columns hold single values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path

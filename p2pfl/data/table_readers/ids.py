@@ -1,7 +1,5 @@
 """Finds the columns of a table that have ids, and the one that names persons with several rows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

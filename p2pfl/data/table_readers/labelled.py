@@ -1,7 +1,5 @@
 """Parses the files of Stata, SPSS and SAS by pyreadstat, with their value labels and their own missing values."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Fits a site's own table to a course: the names of its columns, its own expressions, data.derive and data.where."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path

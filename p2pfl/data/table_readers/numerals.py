@@ -4,8 +4,6 @@ A column holds numbers if most of its cells do. Any other cell is a missing valu
 `#DIV/0!`), and a mistake otherwise. Other cells decide whether a comma stands before decimals or separates thousands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

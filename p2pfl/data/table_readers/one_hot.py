@@ -1,7 +1,5 @@
 """Encodes columns as features: numbers as they are, and categories one-hot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Proposes the ranges, categories and classes that a course with noise lists, without the values of a few persons."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -9,8 +9,6 @@ Nie, X. Hu, T.-S. Chua: "Neural Collaborative Filtering", WWW 2017, https://arxi
 zeros are drawn once, not in each pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

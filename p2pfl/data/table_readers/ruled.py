@@ -1,7 +1,5 @@
 """Reads a column by its rule in a data dictionary. No cell has any effect on how another one is read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives a table the weekday and the season of the dates in `data.calendar`, as further columns of categories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads the parts of an Excel sheet that its texts do not show: small numbers, durations and merged cells."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

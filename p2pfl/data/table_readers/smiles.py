@@ -1,7 +1,5 @@
 """Reads a table with a molecule in each row, as SMILES in the column `data.smiles`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

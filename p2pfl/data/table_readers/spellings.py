@@ -1,7 +1,5 @@
 """Records how the columns of a table are spelt, and reads new rows in that way: a few rows are too few to guess."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

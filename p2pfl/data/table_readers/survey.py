@@ -1,7 +1,5 @@
 """Looks at a table as a person would before training on it, and proposes the settings of [data] with their reasons."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The parsers of these formats are native code. They allocate what a file asks for
 that a file states does not help, because it may be missing or false. So a file is read only after it has passed here.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

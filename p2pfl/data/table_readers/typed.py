@@ -1,7 +1,5 @@
 """Parses Parquet and JSON, and turns the types of a data frame into those that the other readers know."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

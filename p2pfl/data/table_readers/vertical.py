@@ -4,8 +4,6 @@ Only seat 0 has the labels. A dealt table gives all parties the same rows in the
 different rows in any order; the column `data.group` identifies the rows that belong together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Notes on columns that may have been read wrongly, for the user, who knows their meaning."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Shows one chat as the model gets it."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 from p2pfl.data.arrays.streams import Given

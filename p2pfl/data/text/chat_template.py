@@ -4,8 +4,6 @@ A template is a program that may do anything with a message. So this module lear
 is there at all, by rendering the chat again with a mark after that text.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Questions with choices: the lettered list, and the choice that an answer means."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

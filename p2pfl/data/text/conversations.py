@@ -1,7 +1,5 @@
 """Turns records into conversations: from messages, from a prompt and an answer, or from a question with choices."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads instructions as examples of tokens, with notes on all that does not reach the model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads chats for the runs of format 5 or less. Do not correct anything here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

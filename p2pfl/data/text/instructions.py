@@ -3,8 +3,6 @@
 Several short examples share a row, with one PADDING between them: a model must not look across it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Brings the messages and tools of OpenAI's and ShareGPT's formats into the form that chat templates take."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

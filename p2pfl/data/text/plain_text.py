@@ -3,8 +3,6 @@
 Each byte of UTF-8 is a token. So hosts with different texts have the same vocabulary.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Recognizes files of preferences. Read as chats, they would teach bad answers, or leave out the good ones."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from p2pfl.data.text.conversations import ANSWERS, CHATS

@@ -1,7 +1,5 @@
 """Reads files of records for instructions: JSON, JSON lines, tables, folders of these, and objects in memory."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import os

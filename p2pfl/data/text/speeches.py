@@ -1,7 +1,5 @@
 """Reads texts by speaking role, and cuts them into windows for a next-character model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

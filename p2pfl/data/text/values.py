@@ -1,7 +1,5 @@
 """The values in a record, read alike from JSON, which has types, and from tables, which have only texts."""
 
-from __future__ import annotations
-
 import ast
 import warnings
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ If the others pass the same values as before, one sum without a host shows that 
 protects those that have not consented to that. One that has consented should still be in each sum that it can be in.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The arrays of a group's state, as its replica sees them."""
 
-from __future__ import annotations
-
 from p2pfl.consensus.replica import HeldState
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.sums.vectors import Vector

@@ -7,8 +7,6 @@ leader sleeps in `change_by`, until there is news or the nearest deadline has co
 Giving up a member allows no sum without it. That is for planner.py to decide, and steps.py waits on until it does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ Members that *follow* have had the newest result, so their call is the group's n
 fallen behind. They get stored results until their program reaches that call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property

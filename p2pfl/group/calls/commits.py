@@ -12,8 +12,6 @@ A *round* is here one of the consensus, so one certificate. That may be a step, 
 change of members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The leader's view of the members that download the group's state."""
 
-from __future__ import annotations
-
 from p2pfl.errors import RequestOutdated
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.step_maker import StepMaker

@@ -1,7 +1,5 @@
 """Compares the frozen tensors of a loop among the sites. No tensor leaves, and no hash of a single small one."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

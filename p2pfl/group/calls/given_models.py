@@ -4,8 +4,6 @@ The masks depend on the committed state. But a leader can have two states certif
 and the others dead ones, and then lead all back to one state. Their mean would be that member's update.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfl.group.calls.identity import CallId

@@ -1,7 +1,5 @@
 """The time for which a run waits for sites that have left, in every topology."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

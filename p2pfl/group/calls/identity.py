@@ -1,7 +1,5 @@
 """The identity of a call. Members whose calls have the same one take part in the same step."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 from typing import Literal

@@ -5,8 +5,6 @@ call with the weight 0, so it says who is missing. That is no part of the state,
 The same holds for whether a site has scored a model that it has changed after its loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pfl.consensus.driver import ConsensusDriver

@@ -4,8 +4,6 @@ If most members restore a backup, they commit the same versions again with other
 name for the versions that it commits in a row, and stored results carry that name.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta

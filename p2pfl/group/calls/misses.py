@@ -1,7 +1,5 @@
 """Tells a member's user that a mean was made without it, as soon as the member learns of that mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 

@@ -4,8 +4,6 @@ A. Douillard and others: "DiLoCo: Distributed Low-Communication Training of Lang
 https://arxiv.org/abs/2311.08105.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tells the users of an outlier that sits out, once for each episode. sums/outliers.py has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 

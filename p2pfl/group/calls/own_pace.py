@@ -1,7 +1,5 @@
 """A member times its own work, and tells each leader. So a late answer counts, and a new leader knows every pace."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

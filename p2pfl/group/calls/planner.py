@@ -4,8 +4,6 @@ The rule begins with a run's first list. Until that is stored, the listed hosts 
 that missed the first sum would be a newcomer for the rest of the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from p2pfl.consensus.host_census import HostCensus

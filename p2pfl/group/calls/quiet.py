@@ -8,8 +8,6 @@ the result. Otherwise the leader has calls *skipped*, which changes no state:
   in their calls. Until then, they skip its pooled calls by themselves, since the others are not there for them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl.group.calls.choice import CallChoice, Reports

@@ -1,7 +1,5 @@
 """The errors with which a member ends a call that the leader refuses, or whose sum is lost."""
 
-from __future__ import annotations
-
 from p2pfl.errors import InvalidTree, SumLost
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.outlier_news import own_excess_words

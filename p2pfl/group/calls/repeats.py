@@ -8,8 +8,6 @@ The leader hears of these promises in the reports. If it cannot keep one, it com
 members raise SumLost at the same call, also one that is cut off.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The leader's part in finding outliers. With masks, each member judges itself; see `CallVector.excess`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from copy import deepcopy

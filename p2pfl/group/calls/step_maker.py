@@ -14,8 +14,6 @@ Only a pooled call is then made again; see repeats.py.
 Nothing here repeats an attempt. It only returns, and the next pass of steps.py finds the calls still open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence

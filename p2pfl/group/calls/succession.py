@@ -1,7 +1,5 @@
 """The ways in which one state of a group follows from another, as a voter checks them. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Counts who was in how many means. The count is committed with each result, so it survives any restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A masked sum of trees, and the result that follows from its total."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

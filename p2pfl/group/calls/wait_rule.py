@@ -1,7 +1,5 @@
 """Decides for whom the next step of a group waits, and until when. There is no I/O here."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

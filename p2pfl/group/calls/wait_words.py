@@ -1,7 +1,5 @@
 """Words for what the leader of a group waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from p2pfl.group.calls.choice import CallChoice

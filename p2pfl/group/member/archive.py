@@ -4,8 +4,6 @@ A link between nodes of two different runs goes to the *archive guest* at each e
 answers on that guest, and on the member's own node, where the sites of its present run reach it. missed_end.py asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress

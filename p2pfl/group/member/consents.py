@@ -1,7 +1,5 @@
 """Gives a member of a masked run its rule on absences, and the exchange that keeps the rule up to date."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl.consensus.driver import ConsensusDriver

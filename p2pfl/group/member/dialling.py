@@ -1,7 +1,5 @@
 """Decides whom a member dials: the listed hosts, and the members that it has known, until they are long gone."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

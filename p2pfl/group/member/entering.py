@@ -1,7 +1,5 @@
 """Makes a site's node a member of a run: it gets a seat, runs as a `GroupMember`, and gives its roles up again."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 

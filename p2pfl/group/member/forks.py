@@ -5,8 +5,6 @@ takes any later round that its voters have signed. That fails if the other side 
 on, or has changed its voters so that its signatures prove nothing here. The smaller side then stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The hosts that a run has lost for good. Each is named by its address, or by the first ten characters of its id."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The indexes of a run's hosts in its certificates, and the rule that gives them out. There is no I/O here."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable

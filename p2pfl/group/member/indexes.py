@@ -1,7 +1,5 @@
 """`Group.index` and `Group.size`: a member claims its index, the leader commits it, and the folder remembers it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads from a member's folder how its script has ended its runs. runs.py describes the layout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Tells the user which hosts to start, or to declare gone, when a run lacks a majority."""
 
-from __future__ import annotations
-
 from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.quorums import majority
 from p2pfl.group.member.missed_end import START_ANY

@@ -10,8 +10,6 @@ A site whose script has ended the run is a *holder*. Its answer is used in one o
 A site that has missed the whole run has no seat in it. It follows the run with `NO_SEAT`, and so can only read it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable

@@ -6,8 +6,6 @@ writes nothing. Nobody writes over a file with a second name. The link is
 `.accident` before its suffix, and no later model replaces it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """The arguments of a `Group`, in every topology."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

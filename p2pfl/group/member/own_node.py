@@ -1,7 +1,5 @@
 """The node that a group makes for itself, from `peers`, `listen`, `network_key` and the other arguments for links."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Each file can go by itself, so a crash in between leaves a run that opens and resumes. Votes and pledges always stay.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.consensus.snapshots import Snapshot

@@ -1,7 +1,5 @@
 """Logs the events of a group's own node, so that a healthy run prints nothing, and a stuck one says why."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

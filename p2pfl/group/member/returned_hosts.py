@@ -1,7 +1,5 @@
 """Keeps a member's list of hosts free of those that are gone, and lists an address again when it is back in use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ The rules about sums bind through `Policy.floors`, those about noise through `Re
 code or choosing seeds.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

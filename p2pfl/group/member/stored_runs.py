@@ -1,7 +1,5 @@
 """Finds the runs in a member's folder, for commands that read them. runs.py describes the layout."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The reasons why a group goes on without a host, in words, and the warning of a result that lacks one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Finds the hosts that a group goes on without, and names them to this member's user."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

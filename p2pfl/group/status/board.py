@@ -1,7 +1,5 @@
 """Collects the status of a group's member."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

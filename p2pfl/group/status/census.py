@@ -1,7 +1,5 @@
 """Counts the peers that elect a leader, as one of them sees it: who leads, who is alive, how many may fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

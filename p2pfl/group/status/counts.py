@@ -1,7 +1,5 @@
 """Says who was in how many means."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The curves of a run's pooled numbers, for a status. Their memory and time do not grow with the rounds."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from itertools import groupby
 from operator import attrgetter

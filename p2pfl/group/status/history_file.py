@@ -1,7 +1,5 @@
 """The file with the history of a run: a line of JSON for each `PooledResult`."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the hosts that a group waits for, at its leader; see sums/absences/late_sites.py."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

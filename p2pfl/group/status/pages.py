@@ -1,7 +1,5 @@
 """Serves /healthz, /metrics and /live for a group's member."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

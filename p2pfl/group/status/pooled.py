@@ -1,7 +1,5 @@
 """The history of a run: its pooled numbers, and who was counted in each. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

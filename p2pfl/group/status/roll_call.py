@@ -3,8 +3,6 @@
 This is for people, and no step depends on it. A group whose members keep up sends nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

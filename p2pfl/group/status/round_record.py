@@ -1,7 +1,5 @@
 """Follows the results of a group: the current round, the time that each has taken, and who was in it."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Collection

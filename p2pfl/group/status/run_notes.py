@@ -1,7 +1,5 @@
 """The notes for a script that finds its run further on than its user may expect."""
 
-from __future__ import annotations
-
 from p2pfl.bounds import ENDLESS
 from p2pfl.node.events import Note
 

@@ -1,7 +1,5 @@
 """The facts of a member's script that the state of its group lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal

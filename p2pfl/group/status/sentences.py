@@ -1,7 +1,5 @@
 """Words the status of a group's member: the sentence that says how the run stands, and the lines around it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfl.group.calls.history import SHORTAGE_WORDS

@@ -1,7 +1,5 @@
 """Shows the rule on absences in a status, of any topology: this site's consent, and the site that a run waits for."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfl.host.monitoring.answers import with_exposure

@@ -1,7 +1,5 @@
 """Shows the status of a group's member: in its folder, and on the pages of its ports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

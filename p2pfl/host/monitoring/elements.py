@@ -1,7 +1,5 @@
 """The tables and pictures of a result, in the form in which a status carries them to the page."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

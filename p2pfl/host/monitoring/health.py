@@ -1,7 +1,5 @@
 """Lets the work on a node tell /healthz that it fails, although the node runs."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Measures the traffic, disk and memory of a node's process."""
 
-from __future__ import annotations
-
 import mmap
 import shutil
 from contextlib import suppress

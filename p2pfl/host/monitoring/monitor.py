@@ -1,7 +1,5 @@
 """The HTTP pages /healthz, /metrics and /live of a node, for operators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tracks a node's current round and its metrics from its events, for logs, /metrics and /healthz."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.node.events import Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted

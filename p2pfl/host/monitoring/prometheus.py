@@ -4,8 +4,6 @@ Names follow https://prometheus.io/docs/practices/naming/. Texts that a peer cho
 has a limited number of values during the life of a process, because a database stores each of them for months.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Serves the live page and its data, and decides who may read them. `status.py` lists the paths."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

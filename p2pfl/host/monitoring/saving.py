@@ -1,7 +1,5 @@
 """Sets the pace at which a running node writes its status."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The rounds in which a member has taken part, and those that it has missed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 __all__ = ["SeatHistory"]

@@ -13,8 +13,6 @@ means that a value is not known.
     /live/runs      the stored runs; `?run=NAME` selects one, and may be repeated
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct, field

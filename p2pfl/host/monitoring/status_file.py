@@ -1,7 +1,5 @@
 """The file in which a running node keeps its latest status."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Words the troubles that every node can have: a lost peer, and the events that warn."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Sequence

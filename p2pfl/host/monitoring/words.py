@@ -1,7 +1,5 @@
 """Formats times, sizes and names for people."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -7,8 +7,6 @@ blocks step at the same time, each uses k times its own X'X, which is as safe. T
 Method of Solving a Convex Programming Problem with Convergence Rate O(1/k²)", 1983.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 

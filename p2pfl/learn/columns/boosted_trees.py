@@ -4,8 +4,6 @@ All trees have the same depth, and a node without a split sends all rows to the 
 children of place i are 2 i + 1 (left) and 2 i + 2 (right). With more than two classes, a round has a tree for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The metrics of a model whose parts belong to several parties."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.learn.columns.block_logistic import Floats

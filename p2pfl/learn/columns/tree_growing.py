@@ -7,8 +7,6 @@ split sends one range of cells to the right. Sums have two or three *channels*: 
 tree_objectives.py, and perhaps the number of rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

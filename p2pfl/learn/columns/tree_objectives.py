@@ -3,8 +3,6 @@
 Scores have the shape (rows, outputs). Labels are class numbers, or values that the caller has standardised.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

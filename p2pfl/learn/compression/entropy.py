@@ -8,8 +8,6 @@ memory.
 The compressed bytes depend on the library and its version; the expanded bytes do not.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """The fractions that top-k and random-k must send in gossip, in this order. 0 stands for the usual one."""
 
-from __future__ import annotations
-
 __all__ = ["CHOCO_FRACTIONS", "DEEPSQUEEZE_FRACTIONS", "DILOCO_FRACTIONS"]
 
 CHOCO_FRACTIONS = (0.25, 0.75)

@@ -9,8 +9,6 @@ generator that the caller passes in. The sizes of the tensors sent depend only o
 peers can agree on them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

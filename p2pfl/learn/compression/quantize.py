@@ -8,8 +8,6 @@ Deviations: places are written in the code of Elias and Fano, not in Golomb's. T
 initial model, without feedback, so that a client does not need the rounds that it missed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The table [compress] of a course file, and the pipelines that it describes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

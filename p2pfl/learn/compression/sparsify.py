@@ -1,7 +1,5 @@
 """Stages that send fewer numbers: some of the coordinates, or low-rank factors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Texts are compared by exact match, and by the F1 of ROUGE without stemming. On A
 `rouge-score`. That package drops all other letters; here they count.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

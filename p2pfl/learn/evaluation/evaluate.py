@@ -1,7 +1,5 @@
 """Evaluation of a flat vector on a set of examples: loss, accuracy and the metrics that `metrics.own` names."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

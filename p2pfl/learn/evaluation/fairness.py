@@ -5,8 +5,6 @@ Allocation in Federated Learning", ICLR 2020, https://arxiv.org/abs/1905.10497, 
 the values, the smaller the deviation, the nearer the cosine to 1, and the nearer the entropy to log n.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean

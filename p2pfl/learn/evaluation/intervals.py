@@ -5,8 +5,6 @@ number by their design effect, which each site estimates from its own rows. For 
 and B. Graubard, "Analysis of Health Surveys", 1999, in Wilson's form; that of an error is symmetric in the logarithm.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -18,8 +18,6 @@ Evaluation of IR Techniques", ACM Transactions on Information Systems, 2002, htt
 targets are ratings, they are the gains.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The outputs of a model for all examples of a shard, without gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A model's predictions for held-out rows. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The metrics `probe` and `probe_N`: the accuracy of a linear classifier on the frozen features of an encoder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import torch

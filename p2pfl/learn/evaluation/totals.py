@@ -3,8 +3,6 @@
 To guess is to give the same answer for every row: the most common class, or the mean.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace

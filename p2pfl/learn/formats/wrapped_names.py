@@ -4,8 +4,6 @@ Those formats kept the levels of wrappers in the names, and so in the digests th
 buffers within activation checkpointing out of the vector.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import chain
 

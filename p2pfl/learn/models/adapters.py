@@ -5,8 +5,6 @@ https://arxiv.org/abs/2106.09685. The authors find that adapting more matrices h
 (section 7.1). So by default all linear layers are adapted, not only those of attention.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

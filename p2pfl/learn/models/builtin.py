@@ -4,8 +4,6 @@ Each is a plain module, built from keyword parameters. `input_shape` (one exampl
 from the data set. The outputs are logits, or plain numbers for regression.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise

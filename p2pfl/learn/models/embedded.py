@@ -1,7 +1,5 @@
 """Finds the features that a model looks up in an embedding. They are ids, and must not be scaled."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 
 import torch

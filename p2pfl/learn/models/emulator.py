@@ -4,8 +4,6 @@ G. Xiao, J. Lin, S. Han: "Offsite-Tuning: Transfer Learning without Full Model",
 Deviation: the emulator only drops layers. It is not trained to imitate the whole middle.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

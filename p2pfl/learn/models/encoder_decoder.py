@@ -4,8 +4,6 @@ The architecture is that of A. Vaswani et al.: "Attention Is All You Need", Neur
 https://arxiv.org/abs/1706.03762, with learned positions, normalisation before each block, and no dropout.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional

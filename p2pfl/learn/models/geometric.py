@@ -1,7 +1,5 @@
 """The treatment of a user's own graph network, which is usually made of `torch_geometric`'s layers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import nn

@@ -1,7 +1,5 @@
 """The layers of graph networks. Each maps the rows of all nodes and their adjacency to new rows."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ A matrix and its transpose are made once for each tensor of edges or features, a
 client that trains on the same graph in every step pays for them once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from functools import cached_property

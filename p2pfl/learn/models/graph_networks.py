@@ -1,7 +1,5 @@
 """The graph networks `gcn`, `sage`, `gat`, `gin` and `gpr`, for nodes, links and whole graphs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import ClassVar

@@ -5,8 +5,6 @@ downloads and imports code without it: for settings in config.json, for some kin
 imported.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

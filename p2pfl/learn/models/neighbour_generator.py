@@ -4,8 +4,6 @@ Its weights are one flat vector: the generator proper, which is sent to others, 
 a SAGE encoder, the predictor of the number of lost neighbours, and a SAGE classifier. All draws come from a seed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

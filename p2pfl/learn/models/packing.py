@@ -4,8 +4,6 @@
 no mask, and some models ignore these ids. No setting tells which, so each model is tried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -4,8 +4,6 @@ Weights are read from safetensors only, and no code that comes with a model is r
 by data/tokens.py. Parameters have the names under which the package `peft` saves adapters.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import sys

@@ -4,8 +4,6 @@ That package's own layers keep their scales outside of their parameters. Here al
 threads share them, they move to a device, and the digest of the frozen weights covers them.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from importlib import import_module

@@ -5,8 +5,6 @@ https://arxiv.org/abs/1512.03385. Group normalisation is the default, because th
 clients with non-IID data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

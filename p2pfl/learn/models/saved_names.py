@@ -1,7 +1,5 @@
 """Lets a module list its tensors by their names in files, where the package `peft` has others in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

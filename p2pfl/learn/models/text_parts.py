@@ -1,7 +1,5 @@
 """Finds the part of a pretrained model that reads text. Models that also take images or sound nest its settings."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -4,8 +4,6 @@ The architecture is that of A. Radford et al.: "Language Models are Unsupervised
 biases and dropout. The default sizes are those that nanoGPT suggests for a CPU, https://github.com/karpathy/nanoGPT.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The weights that built-in models download. A course is checked against them before torch is loaded."""
 
-from __future__ import annotations
-
 __all__ = ["USUAL_WEIGHTS"]
 
 USUAL_WEIGHTS = {

@@ -9,8 +9,6 @@ The adaptive bound: G. Andrew, O. Thakkar, B. McMahan, S. Ramaswamy: "Differenti
 Clipping", NeurIPS 2021, https://arxiv.org/abs/1905.03871.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

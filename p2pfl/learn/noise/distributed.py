@@ -17,8 +17,6 @@ measured after the rotation. `bits` is the size of the sum, and the modulus is l
 whatever is drawn.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ each round that it takes part in, a client contributes to one node of each level
 Deviation: the plain estimate, not Honaker's.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

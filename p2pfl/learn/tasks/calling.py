@@ -1,7 +1,5 @@
 """Passes the inputs of a batch to a module, by the names of the parameters of its `forward`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache

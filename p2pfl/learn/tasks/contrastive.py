@@ -5,8 +5,6 @@ T. Chen, S. Kornblith, M. Norouzi, G. Hinton: "A Simple Framework for Contrastiv
 projection. Each view has to pick its partner among all other views of the batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

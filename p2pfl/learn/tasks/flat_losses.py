@@ -4,8 +4,6 @@ The kernel for the first form overflows in its backward pass beyond 2^31 logits:
 zero (https://github.com/pytorch/pytorch/issues/190139). The CPU keeps that form, as the other rounds differently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

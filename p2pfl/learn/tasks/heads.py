@@ -1,7 +1,5 @@
 """Recognises a model that gives probabilities in place of logits, and turns them back into logits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 

@@ -4,8 +4,6 @@ Dice and IoU come from the counts over all examples of an evaluation, and are th
 predicted or present. With two classes they are those of the second, as for `f1`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from typing import Any

@@ -1,7 +1,5 @@
 """The user's own task, which `data.task` names. It needs only the methods that differ from the usual task's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the scores among the outputs of a model that returns a tuple, a dict or an object; see `model.scores`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

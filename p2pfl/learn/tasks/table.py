@@ -1,7 +1,5 @@
 """The built-in tasks by name, and the choice among them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pfl.data.dataset import Dataset

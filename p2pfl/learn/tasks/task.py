@@ -1,7 +1,5 @@
 """The interface of tasks, with the usual behaviour: the loss is a function of a model's outputs and the targets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy

@@ -3,8 +3,6 @@
 A text is one field of tokens that count from 1. Other numbers are padding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The tasks with one label for each row: a class, a relation of two nodes, numbers, a rating, or the next tokens."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """An accelerator, such as a GPU, and the copies of models and examples that stay on it between trainings."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

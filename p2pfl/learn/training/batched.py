@@ -6,8 +6,6 @@ its matrices separately. Sums run within a client. Activations, convolutions and
 (batched_activations.py, batched_images.py). The padding of a client's batches does not depend on other clients.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence

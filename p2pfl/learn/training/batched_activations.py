@@ -5,8 +5,6 @@ silu, elu and gelu process the last elements of a tensor by other instructions t
 then depend on the other clients in the computation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ So a client's bits do not depend on the other clients. torch's grouped convoluti
 its kernel by the number of groups, and the kernels sum in different orders.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The built-in losses have manual gradients. Any other loss is differentiated by t
 might depend on which clients are computed together.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

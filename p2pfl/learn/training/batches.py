@@ -1,7 +1,5 @@
 """The order in which a client trains on its examples: shuffled in every pass, by seed, and the same in every tier."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

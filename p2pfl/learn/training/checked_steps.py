@@ -1,7 +1,5 @@
 """Checks and counts the steps of the optimizers that a `train.function` builds."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A client's examples as a torch `Dataset`, for the loader of a `train.function`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

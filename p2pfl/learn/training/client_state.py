@@ -4,8 +4,6 @@ Between two trainings it is packed into bytes. So a training cannot change it be
 follows a module that trains on, and it travels to workers and into files without pickle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

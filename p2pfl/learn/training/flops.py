@@ -5,8 +5,6 @@ operation for each multiplication and each addition. Elementwise operations do n
 does not load torch's compiler, which takes seconds, and it also counts oneDNN's LSTM.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

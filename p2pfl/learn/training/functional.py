@@ -5,8 +5,6 @@ fast as one by one. But a single client takes several times as long, the first u
 bits of a client's result may depend on which clients train with it. So it runs only if `train.tier` asks for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 

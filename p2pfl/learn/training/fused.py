@@ -6,8 +6,6 @@ operation adds the product to the weight: `W.addmm_(d', x, alpha=-lr)`. A layer 
 in another way, gets its gradient from torch as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence

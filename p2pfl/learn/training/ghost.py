@@ -10,8 +10,6 @@ A unit is what is clipped as a whole: an example, or the rows of one person. Uni
 is certain for a module of known layers. Any other forward runs under `torch.vmap`, and so sees one unit only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ ends the search, and is given as the reason. torch.fx could do the same. But it 
 traces, which would disturb other threads.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Each training gets a new copy of the module, so nothing that is done to it reaches the next client or the server.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection

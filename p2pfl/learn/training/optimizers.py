@@ -6,8 +6,6 @@ steps, takes one number for each parameter. torch makes no state for a parameter
 parameter has -0.0 in all its places, and starts afresh when it gets one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

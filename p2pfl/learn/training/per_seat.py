@@ -6,8 +6,6 @@
 This module does not need torch.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

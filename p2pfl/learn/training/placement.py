@@ -4,8 +4,6 @@ Vectors are float32 in host memory before and after a training, so nothing else 
 a result that a simulation only adds up; see `staying_rows`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ weight of the examples if the weights balance the classes. Clipping to one bound
 the heaviest class gets the whole bound, and each other class its share.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import warnings

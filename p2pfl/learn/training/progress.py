@@ -5,8 +5,6 @@ generators, and the number of steps. It belongs to one training: another model, 
 from the beginning. Checkpoints are in the run folder, next to the committed rounds.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """Reports of trainings that are under way, about one each second. They are DEBUG records of the logger `PULSE`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Literal, NamedTuple

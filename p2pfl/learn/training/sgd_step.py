@@ -4,8 +4,6 @@ without momentum    w <- (1 - lr (decay + mu)) w + lr mu w0 - lr drift - lr g
 with momentum       v <- m v + (decay + mu) w - mu w0 + drift + g;   w <- w - lr v
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

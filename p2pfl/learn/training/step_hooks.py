@@ -1,7 +1,5 @@
 """Hooks before each step of the optimizers that the user builds, and the check that such a step is one of SGD."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import threading

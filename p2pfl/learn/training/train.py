@@ -1,7 +1,5 @@
 """Local training of one client: takes examples and a flat vector, and returns the trained vector."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext

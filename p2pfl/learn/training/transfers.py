@@ -4,8 +4,6 @@ A device works off a stream of operations, and the host runs ahead of it. An ord
 that stream is empty. These copies have a stream of their own, so the host waits only for the copy itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any

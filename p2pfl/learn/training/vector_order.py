@@ -4,8 +4,6 @@ The checks compare values, not addresses. So they also find a copy of the vector
 function flattens for its own use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

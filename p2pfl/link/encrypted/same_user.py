@@ -3,8 +3,6 @@
 Any user can connect to a port on loopback, or open one. So a node that trusts every peer there needs this proof.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import tempfile

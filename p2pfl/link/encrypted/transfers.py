@@ -7,8 +7,6 @@ breaks again and again, they would leave no time for anything else.
 All of it is dropped once the line has been calm for two minutes, or if other packets need the memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Delivers the packets of a simulated network at their times, with one timer of the loop for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

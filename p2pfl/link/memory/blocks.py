@@ -1,7 +1,5 @@
 """The directions in which a simulated network holds packets back."""
 
-from __future__ import annotations
-
 __all__ = ["BlockedPaths"]
 
 

@@ -9,8 +9,6 @@ finished. While a slow sender leaves a downlink idle, other transfers use it.
 If a packet is cancelled before it has left, it still uses the uplink.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import insort
 from collections.abc import Callable, Sequence

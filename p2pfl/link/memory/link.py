@@ -4,8 +4,6 @@ A packet goes through the same steps as on a socket, without the copying: heads 
 links end in the same ways. Without tasks per link and futures per packet, thousands of nodes fit into one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

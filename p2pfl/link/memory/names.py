@@ -1,7 +1,5 @@
 """Finds the nodes of a simulated network by the names that a program uses for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from p2pfl.errors import ConfigError, require

@@ -1,7 +1,5 @@
 """A simulated network inside one process: its nodes, the links between them, and the faults that a program causes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -1,7 +1,5 @@
 """Identities and secrets that follow from the seed of a simulated network. They repeat, so they protect nothing."""
 
-from __future__ import annotations
-
 import hashlib
 from itertools import count
 

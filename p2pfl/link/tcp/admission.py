@@ -4,8 +4,6 @@ A connection counts from the moment it is accepted, even if it sends nothing. Th
 of its own.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections import Counter

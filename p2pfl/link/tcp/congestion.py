@@ -4,8 +4,6 @@ Linux's default, CUBIC, takes each lost packet for congestion, and starts slowly
 training of a round. BBR sends at the rate that it has measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools

@@ -1,7 +1,5 @@
 """The addresses at the two ends of a link's TCP connection, which tell a node where others can reach it."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Finds the network addresses of this host. It asks only the system, and sends nothing."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

@@ -4,8 +4,6 @@ A node must always be able to write its journal and to dial its peers, whatever 
 it pauses accepting when few descriptors are left. asyncio and libuv would retry without a pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Finds the user at the other end of a TCP connection within this host. Only Linux tells, in its socket tables."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

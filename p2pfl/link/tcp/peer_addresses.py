@@ -6,8 +6,6 @@ Services of this host often trust what comes from the host itself. So only a pee
 loopback address. Any peer may name a network address of this host, but only with a port at which a node listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -4,8 +4,6 @@ A listener binds a Unix socket whose name contains its address. Only a process o
 ends with the process. On Linux, all users of a network namespace see it. Elsewhere, it is in the temporary folder.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

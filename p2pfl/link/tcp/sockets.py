@@ -1,7 +1,5 @@
 """Makes the sockets of a node, which forked children do not inherit."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

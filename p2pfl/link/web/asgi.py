@@ -4,8 +4,6 @@ The application's server parses the requests and transports the messages, so thi
 framework. The specification: https://asgi.readthedocs.io/en/latest/specs/www.html
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress

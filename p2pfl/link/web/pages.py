@@ -3,8 +3,6 @@
 This module decides only who may read them. Other modules provide the content.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

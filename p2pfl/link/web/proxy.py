@@ -3,8 +3,6 @@
 aiohttp uses CONNECT only for TLS. It would send the upgrade of a ws:// link as a plain request, which proxies break.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ipaddress

@@ -4,8 +4,6 @@ Both connect to each other from the port of their link to a common peer. A route
 inside port then takes the other host's packets for answers. Neither host listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

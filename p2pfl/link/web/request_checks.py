@@ -3,8 +3,6 @@
 Every listener calls this first, whatever server has parsed the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus

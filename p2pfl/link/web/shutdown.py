@@ -5,8 +5,6 @@ the link. aiohttp does not inform handlers, but it calls `shutdown` on each conn
 of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """TLS around a link, for proxies and firewalls that need it. The Noise handshake still runs inside."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass
 from pathlib import Path

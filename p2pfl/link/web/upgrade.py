@@ -1,7 +1,5 @@
 """Opens the WebSocket of a link at the dialling end, and explains why that failed."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -4,8 +4,6 @@ The upgrade offers cipher suites as subprotocols, the Noise handshake takes thre
 records follow. `LinkLimits` limits what a stranger can cause before the last handshake message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -11,8 +11,6 @@ There is one exception, because a signature does not show when it was made. A no
 its signer was a manager holds on to it, until the author signs a later statement about the site.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

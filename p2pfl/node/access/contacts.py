@@ -1,7 +1,5 @@
 """Keeps a node's links to dedicated relays, and finds the other members of its network there."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ The author signs the removals of former managers again, so that they also hold a
 of those that it has not witnessed, because a former manager could have made them afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence

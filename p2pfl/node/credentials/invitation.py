@@ -12,8 +12,6 @@ Both may have an ending: `0x0`, two bytes of length, `since`, `author` and a che
 An invitation with relays has `p2pfl9`, two bytes of length, their addresses and a check sum in front of all that.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

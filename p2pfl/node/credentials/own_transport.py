@@ -1,7 +1,5 @@
 """Gives a node its transport, and the identity of its folder."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.errors import require

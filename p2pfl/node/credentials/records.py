@@ -1,7 +1,5 @@
 """Records about nodes, signed by the nodes themselves, and seat grants, signed by the hub."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

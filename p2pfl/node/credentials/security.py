@@ -1,7 +1,5 @@
 """The means by which a node secures its links: whom it trusts, the key of its network, TLS, and its own identity."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 Each signature covers a `scope`, which names the network, so that a statement is void in all others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 

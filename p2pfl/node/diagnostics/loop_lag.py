@@ -1,7 +1,5 @@
 """Measures how late an event loop runs its timers. Blocking code delays all links, heartbeats and deadlines in it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

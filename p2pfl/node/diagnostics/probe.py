@@ -5,8 +5,6 @@ enough for a reliable rate. The answering node limits the number of parcels, at 
 together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

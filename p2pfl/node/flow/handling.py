@@ -14,8 +14,6 @@ A handler exceeds the window by at most its size, so a chain of messages can be 
 or handlers that ask each other in a circle, can still block. Then `Waiting` events report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Protocol

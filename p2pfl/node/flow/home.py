@@ -1,7 +1,5 @@
 """The event loop and the context variables of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextvars import Context, copy_context

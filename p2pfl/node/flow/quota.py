@@ -1,7 +1,5 @@
 """Rate-limits the log lines that one peer can cause."""
 
-from __future__ import annotations
-
 from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 
 __all__ = ["LINES_PER_SECOND", "LineQuota"]

@@ -1,7 +1,5 @@
 """Counts of messages and bytes over the links of one peer, and of all peers of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self

@@ -10,8 +10,6 @@ The request stays open as long as its stream. So it ends like any request: leavi
 and so does a lost link. Parts have numbers, since short messages overtake large ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

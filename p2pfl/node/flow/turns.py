@@ -1,7 +1,5 @@
 """A queue of senders that wait for a link's window. It lets them continue in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Literal

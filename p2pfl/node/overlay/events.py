@@ -1,7 +1,5 @@
 """The event of an overlay that every observer knows. They import it without the messages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.node.events import Event

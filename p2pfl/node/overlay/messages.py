@@ -1,7 +1,5 @@
 """The messages and events of the overlay."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -10,8 +10,6 @@ contact's sample itself. A full node refuses instead of evicting a neighbour. A 
 uses it, so that an exchange of models is never half done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The nodes that may become neighbours: a random sample, and former neighbours that were lost. No clock, no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator
 from random import Random

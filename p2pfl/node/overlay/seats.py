@@ -1,7 +1,5 @@
 """Seats in an open course among peers, where no node assigns them."""
 
-from __future__ import annotations
-
 import hashlib
 
 __all__ = ["SEATS", "default_seat"]

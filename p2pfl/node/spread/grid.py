@@ -5,8 +5,6 @@ head of its column, the head gives it to the rest of the column, and everybody g
 at most three hops, a head sends about two copies of the request, and the leader and all others about one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

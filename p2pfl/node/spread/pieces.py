@@ -1,7 +1,5 @@
 """A request as bytes, its pieces, and the notice that stands for it."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

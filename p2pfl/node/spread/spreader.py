@@ -6,8 +6,6 @@ own. It fetches from the leader whatever is late or wrong. Nobody is blamed for 
 a piece before it can check it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

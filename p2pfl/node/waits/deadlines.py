@@ -1,7 +1,5 @@
 """Waits for changes at a node that give up quietly at a deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@ A *call* is a kind of work that the others wait for: in a group, all that a scri
 course, one kind of request. docs/explanation/waiting.md states the rule for users.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 

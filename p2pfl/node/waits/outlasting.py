@@ -1,7 +1,5 @@
 """Lets a clean-up come to its end, however often the task that waits for it is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -13,8 +13,6 @@ share of their time, however often it does so.
 A peer that is given up twice without an answer in between may simply be slow. So its time doubles until it answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Polls that cost nothing while a simulated node is idle. On a real clock or real links they are plain timers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Requests that outlast a broken connection, if the next link comes at once. Their handlers must bear a repetition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The wait for the last answers in one stage of a round. node/waits/pace.py says how long each peer has."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Predicts a label for each pixel or token. Examples pass the model one by one, so that nothing is padded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 import numpy as np

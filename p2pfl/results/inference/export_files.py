@@ -1,7 +1,5 @@
 """Makes the files of `p2pfl export` for a network, and tries each model among them against `predict`."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Puts a trained model and the preparation of its inputs into one `torch.export` program, which needs no p2pfl."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

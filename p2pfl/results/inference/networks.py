@@ -1,7 +1,5 @@
 """The predictors of runs that have trained a network, or the parts of a vertical model."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property

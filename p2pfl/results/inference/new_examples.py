@@ -1,7 +1,5 @@
 """Reads new examples of any kind for a trained model: tables, images, arrays, texts and ratings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace

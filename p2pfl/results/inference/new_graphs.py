@@ -1,7 +1,5 @@
 """Fits a new graph to a trained model, and names its links as the user does."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

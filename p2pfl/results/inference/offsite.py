@@ -1,7 +1,5 @@
 """The owner's side of offsite tuning: writes an emulator, or the whole model with the trained ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

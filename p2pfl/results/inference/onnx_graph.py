@@ -1,7 +1,5 @@
 """The two ends of every ONNX model: nodes that read a table's columns as `predict` does, and those for the result."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence

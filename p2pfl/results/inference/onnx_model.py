@@ -3,8 +3,6 @@
 torch has no texts. So the nodes that read categories and dates are added here, before those of a network's program.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from onnx import TensorProto, compose, helper

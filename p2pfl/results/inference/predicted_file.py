@@ -4,8 +4,6 @@ Polars writes whole columns. A cell goes through Python only if polars might spe
 that might do harm.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """The model of a run of any kind, which predicts, is measured, and is exported. No torch."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tries an exported model on made-up rows against `predict`. No torch."""
 
-from __future__ import annotations
-
 import io
 import logging
 import warnings

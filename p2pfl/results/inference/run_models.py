@@ -1,7 +1,5 @@
 """Opens the model of a run with the predictor that its kind of course brings."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Makes the files of `p2pfl export` for a method on tables, and tries each model among them against `predict`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

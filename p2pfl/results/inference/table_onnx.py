@@ -1,7 +1,5 @@
 """Writes the model of a method on tables as ONNX. It computes in doubles, as `TableModel.scores` does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import count

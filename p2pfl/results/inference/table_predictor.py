@@ -1,7 +1,5 @@
 """Predicts with the result of a method on tables, measures it and exports it. No torch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property

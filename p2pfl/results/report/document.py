@@ -1,7 +1,5 @@
 """Makes the report on one run from its folder alone: the study, its rows, results, disclosures, limits and versions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Makes the report on a run of a group: its pooled numbers, who was counted, and what was sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl.course.status.html_page import document, grid, simulation_section, verdict_section

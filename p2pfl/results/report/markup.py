@@ -1,7 +1,5 @@
 """The building blocks of the report. Each takes plain text, and gives HTML."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from html import escape
 

@@ -1,7 +1,5 @@
 """Words the pooled numbers of a group, for a terminal and for the report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfl.host.monitoring.status import PooledCurve, PooledLoop, PooledPoint

@@ -1,7 +1,5 @@
 """The results in the report: metrics with their interval, the confusion matrix, calibration, and a method's tables."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

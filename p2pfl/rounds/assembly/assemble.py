@@ -1,7 +1,5 @@
 """Builds the roles of an algorithm with a server and clients from its strategy and the features that wrap it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The kinds of masked sums: the aggregation of each, and the client that belongs to it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The consensus of an elected course, which can go on after the last round."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """Finds the hosts that a peer counts in the masked sums of a course; see sums/known_hosts.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ The mean of compressed updates is dense, so slices of it would cost more than th
 updates as a server does, and names them in its step. The others fetch each from its sender, as soon as that has it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

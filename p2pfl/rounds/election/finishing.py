@@ -4,8 +4,6 @@ To repeat that round instead would give two sums from nearly the same updates, o
 Whoever had seen both could subtract them. consensus/held_sums.py has the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Only hosts do this. It runs beside the roles, so no round waits for it, and no state or message has its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The events of a course among peers that observers import without torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

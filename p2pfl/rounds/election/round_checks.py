@@ -1,7 +1,5 @@
 """Checks the facts of a proposed round. The replica checks that its state follows from the step's mean."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import Enum
 

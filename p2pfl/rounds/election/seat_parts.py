@@ -1,7 +1,5 @@
 """The values from which the leader and the client of a seat are composed, whether the leader is fixed or elected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The aggregations of a course among peers whose updates are added by slices; see sums/sliced/."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 import torch

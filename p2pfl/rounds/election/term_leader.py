@@ -1,7 +1,5 @@
 """The leader of a course among peers. Each peer can make one from any state: to lead, or to repeat another's step."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import field
 

@@ -1,7 +1,5 @@
 """The tensors of a server's state, as a replica handles them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

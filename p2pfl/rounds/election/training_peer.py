@@ -4,8 +4,6 @@ Before a round is committed, a quorum has saved its state to disk. So any later 
 consensus/consensus.py has the rules by which two leaders cannot both commit a round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The events at the end of a gossip course. This module does not need torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

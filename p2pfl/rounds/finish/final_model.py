@@ -1,7 +1,5 @@
 """Makes the model with which a node of a gossip course ends, if that is not the model of its last round."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

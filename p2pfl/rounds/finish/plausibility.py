@@ -4,8 +4,6 @@ Distance alone is not enough: a step along the gradient that is as long as hones
 mean must also do about as well on the node's own examples as its neighbours' models do.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 

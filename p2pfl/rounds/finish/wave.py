@@ -6,8 +6,6 @@ wave and all its children are complete. So only the strongest wave becomes compl
 all nodes. A node that loses its parent starts a wave of the next epoch, which is stronger than all before.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

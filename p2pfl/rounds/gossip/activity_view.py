@@ -4,8 +4,6 @@ M. de Vos, A. Dhasade, A.-M. Kermarrec, E. Lavoie, J. Pouwelse, R. Sharma: "Dece
 Client Sampling", 2023, https://arxiv.org/abs/2302.13837. No clock, no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Builds the role of an algorithm without a server from its mixing strategy and the features that wrap it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

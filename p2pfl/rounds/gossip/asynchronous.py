@@ -1,7 +1,5 @@
 """Asynchronous gossip: nodes run rounds at their own pace, and use the models that have arrived."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection

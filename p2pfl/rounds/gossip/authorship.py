@@ -4,8 +4,6 @@ A signature holds for one run and one seat. On a transport whose ids prove nothi
 nothing is signed, and everything is believed.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfl.node.node import Node

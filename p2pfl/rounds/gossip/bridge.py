@@ -1,7 +1,5 @@
 """The round of a script's site with the weight 0, which passes on its neighbours' models; see round_weights.py."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from torch import Tensor

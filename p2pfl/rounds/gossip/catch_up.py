@@ -5,8 +5,6 @@ neighbours have reached, with several models combined by the rule. Without it, o
 neighbour must confirm the round if a second one answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

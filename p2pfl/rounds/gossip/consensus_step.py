@@ -8,8 +8,6 @@ than the updates of a model. Both curves lie below the largest gamma with which 
 on a ring and on a torus, for sparse, quantized and random messages.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import torch

@@ -6,8 +6,6 @@ convince every node. PeerReview signs a log. Here, one hash per round is enough,
 else.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A role for gossip that detects nodes which send different models in one round, and bans them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from contextlib import suppress

@@ -8,8 +8,6 @@ A node cannot know whether a lost neighbour will return. If it does not, the run
 with it. A node that still hears most of its neighbours gives up the pace sooner, and a goodbye is no loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """One node's part of the changing graph of an open course, in the form that gossip roles expect of a topology."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Shared parts of algorithms without a server: training, the distance between models, and the end of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

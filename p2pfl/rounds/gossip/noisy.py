@@ -19,8 +19,6 @@ Deviation: if a neighbour is lost in the middle of a round, its noise is still a
 the mean less exact. Without it, the node and its neighbours would have less privacy than they were charged for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ mix each other's models only if both have done so, with the Metropolis weight of
 stays as it is, however the links change. Every other neighbour is told not to wait.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Builds the roles of a seat in an open course among peers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl.node.overlay.overlay import Overlay

@@ -1,7 +1,5 @@
 """Sends a node's messages to its neighbours in order, and again whenever they may have been lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

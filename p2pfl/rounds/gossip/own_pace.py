@@ -12,8 +12,6 @@ may return: at most until it would have run its rounds, and `course.rejoin_secon
 longer counts, because it neither trains nor exchanges models.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ FedBN the normalisation. Here, `course.private` names the parts by patterns, for
 numbers that neighbours do not send, a node uses its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from torch import Tensor

@@ -11,8 +11,6 @@ Therefore
 where a share counts once if the receiver has it, but the sender does not know that yet.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields

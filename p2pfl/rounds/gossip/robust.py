@@ -11,8 +11,6 @@ model is left out if it is among the `byzantine` farthest from the centre, and i
 rules that use distances measure from the node's own model, and leave out or clip as they always do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import torch

@@ -10,8 +10,6 @@ Bridges that are neighbours act as one: each sends the other the mean of all els
 along a spanning tree of the graph, since on a cycle they would wait for each other.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

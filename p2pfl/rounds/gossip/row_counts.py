@@ -11,8 +11,6 @@ A node has no m while its neighbours change, or one of them has never told its r
 in W. K. Hastings: "Monte Carlo sampling methods using Markov chains and their applications", Biometrika 57, 1970.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping

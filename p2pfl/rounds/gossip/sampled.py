@@ -15,8 +15,6 @@ One node's word does not end the course, or move another node over most of it: a
 far. This does not protect the model, which any node may replace in its turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine

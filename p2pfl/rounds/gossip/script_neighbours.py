@@ -5,8 +5,6 @@ train that model before a pooled call has returned, and that call waits for the 
 the messages of its last round over every new link, and says which rounds it has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

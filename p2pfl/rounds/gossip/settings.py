@@ -1,7 +1,5 @@
 """Settings of algorithms without a server."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, field, replace
 from functools import cache

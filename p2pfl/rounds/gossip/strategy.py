@@ -11,8 +11,6 @@ Running statistics are only averaged, whatever `give` and `take` do; see rounds/
 A strategy can have a state. It is committed with the round, and survives a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Synchronous gossip: nodes train and mix models with their neighbours, round by round."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable

@@ -17,8 +17,6 @@ A is the reactivity: with 1, a node spends its whole account at once; higher val
 messages are useful, a randomized account holds A C / (C + 1) tokens on average.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """The sites that each sum of a course must have under `require = "all-sites"`, with a server or among peers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The known hosts of a course in which a sum has only some of the peers, and how a member tells them to the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

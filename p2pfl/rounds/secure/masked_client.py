@@ -4,8 +4,6 @@
 An update is recorded in the pledges under the name `ROUND/BASIS/HASH`, with the hash of its change to the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

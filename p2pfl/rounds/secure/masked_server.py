@@ -7,8 +7,6 @@ new keys; see server/attempts.py. There is no other way to get an update.
 `_advertise`, in which the clients train and send their keys. Its further stages are in sums/masked/leader.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

@@ -1,7 +1,5 @@
 """The messages with which a course begins a masked sum of updates, or of metrics."""
 
-from __future__ import annotations
-
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.protocols.exact import SignedKey

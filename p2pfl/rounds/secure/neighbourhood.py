@@ -13,8 +13,6 @@ Where all are neighbours, a course can weigh its sites by their rows. These are 
 so the receiver learns only their total, and gets the mean that a server would take.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """A client's update as the vector of a masked sum."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace

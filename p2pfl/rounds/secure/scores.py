@@ -9,8 +9,6 @@ Sums for different models can still be compared. Those before and after a client
 examples, and its metrics as closely as the two models are alike. So the rule in sums/absences holds for them too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The server's side of a masked sum of metrics. scores.py says what such sums show."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.errors import AggregationAborted, P2pflError

@@ -5,8 +5,6 @@ first stage is the answer to `Enlist`, which contains the model to train from. T
 part of the sum and are never sent separately. If the sum has differential privacy, they are not sent at all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """Clients that split their updates into shares, one for each other client. The server only gets sums of shares."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.node.node import Node

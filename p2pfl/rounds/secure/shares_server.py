@@ -5,8 +5,6 @@ may be lost. Its first stage is `Enlist`, as in every secure aggregation. Client
 shares go through the server, sealed for their receivers.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from p2pfl.node.node import Node

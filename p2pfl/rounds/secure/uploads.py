@@ -7,8 +7,6 @@ The server keeps no piece, so it cannot take out an update that breaks off or ha
 instead, and fetches the other updates again. They have the same bytes as before, and nothing has been revealed yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping

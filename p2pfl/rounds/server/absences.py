@@ -1,7 +1,5 @@
 """Decides how long a server waits for clients that are not linked."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Container, Mapping, Sequence

@@ -3,8 +3,6 @@
 The other ways are in `seatwise.py`, `secure/masked_server.py`, `secure/shares_server.py` and `election/sliced.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The requests that a course has for its clients. They refuse all others. This module does not need torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.bounds import ENDLESS

@@ -1,7 +1,5 @@
 """The parts that fedex, fts and pfedhpo share: the training settings to try, called arms, and one try of an arm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from itertools import product

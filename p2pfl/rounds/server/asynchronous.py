@@ -1,7 +1,5 @@
 """An asynchronous server: it makes new models while clients still train from older ones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ round after a while, since nobody mends anything there. A script's round is neve
 abstain: they return in a simulation too, and the program around the course decides when to stop waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Set

@@ -4,8 +4,6 @@ The server holds only the common model. So after each round that is the best so 
 models that they have just evaluated. A client that misses this keeps the model of an earlier best round.
 """
 
-from __future__ import annotations
-
 from p2pfl.errors import ComputeError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

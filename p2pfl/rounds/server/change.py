@@ -1,7 +1,5 @@
 """The change of a model, for clients that send it scaled or in part instead of the model."""
 
-from __future__ import annotations
-
 import numpy as np
 from torch import Tensor
 

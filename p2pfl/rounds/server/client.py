@@ -1,7 +1,5 @@
 """The client of a server, for all algorithms. The client's half of the strategy contains what differs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Records how each client has answered: for the sampler, for exclusions, and as events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl.node.events import UpdateMissing

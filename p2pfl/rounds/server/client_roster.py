@@ -1,7 +1,5 @@
 """The server's roster of clients: which ones there are, which can be asked now, and the waits for the others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence, Set

@@ -1,7 +1,5 @@
 """Client samplers: they choose which clients take part in a round, at random, by speed, by loss, or by a function."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs one stage of a round: sends a request to each client, and waits for the answers as long as the rules say."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping

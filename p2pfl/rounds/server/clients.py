@@ -8,8 +8,6 @@
 4. client_stages.py sends the requests, and waits for the answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

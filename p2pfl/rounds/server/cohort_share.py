@@ -1,7 +1,5 @@
 """Estimates a cohort's share of all examples. The server only knows the numbers behind the updates that it received."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfl.rounds.algorithm import RoleState

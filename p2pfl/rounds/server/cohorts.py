@@ -1,7 +1,5 @@
 """Draws the clients that a round asks, wakes those that are started on demand, and lets them go again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

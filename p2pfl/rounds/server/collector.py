@@ -1,7 +1,5 @@
 """Checks the updates of one round, and adds them up as they arrive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice

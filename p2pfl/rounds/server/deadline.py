@@ -6,8 +6,6 @@ off five seconds after five good rounds. Deviations: this takes off a tenth, whi
 five rounds were much shorter. Tenths alone would need 200 rounds to correct a start that is 100 times too long.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.node.events import Event

@@ -1,7 +1,5 @@
 """The reason why a leader has ended a course."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Excludes clients that keep failing, and decides when they get another chance."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble

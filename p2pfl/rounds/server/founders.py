@@ -4,8 +4,6 @@ An attempt asks whoever is there, so the others train while a site is away. Its 
 come. If the rule allows none, the leader waits here, and then begins another attempt with the same updates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any

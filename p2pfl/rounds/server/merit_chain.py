@@ -1,7 +1,5 @@
 """Keeps a metric of the clients comparable from round to round when the clients behind it change."""
 
-from __future__ import annotations
-
 from p2pfl.rounds.algorithm import Remembering, RoleState
 
 __all__ = ["MeritChain"]

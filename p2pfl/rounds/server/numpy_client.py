@@ -4,8 +4,6 @@ It works with algorithms whose clients only train from the model that they recei
 nodes do not notice the difference. p2pfl/compute/array_functions.py describes the functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

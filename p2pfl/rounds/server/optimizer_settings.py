@@ -1,7 +1,5 @@
 """The settings of the server's optimizer. Algorithms may have fields of the same names, which keep their meaning."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from typing import Any, Literal

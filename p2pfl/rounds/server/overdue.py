@@ -1,7 +1,5 @@
 """Requests that a round has gone on without. They stay open, since only an answer tells slow from hung."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

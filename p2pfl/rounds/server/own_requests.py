@@ -1,7 +1,5 @@
 """Requests that a user adds to a round: `Averaging.before_training` sends them, and the client's half answers."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps the clients' paces in a node's own journal. They are no part of the state that peers agree on."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

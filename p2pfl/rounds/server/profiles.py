@@ -5,8 +5,6 @@ https://arxiv.org/abs/2204.05011). Deviations: a host knows its examples only on
 after that; and the speed is measured, not read from a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Keeps track of the clients of an open course, which join and leave at any time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The rules of a round: how many clients are asked, how long the server waits, and which updates count."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Scripts also wait for each other, in pooled calls. If a site that returns got no
 could wait for it in such a call, while the server waits for them. So a round stays open to a site that is away.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A server whose strategy sees each update, and answers each seat with a vector of its own; see `Seatwise`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

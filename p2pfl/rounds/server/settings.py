@@ -1,7 +1,5 @@
 """The settings of algorithms with a server: rounds, cohorts, deadlines, evaluation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, ClassVar, Literal

@@ -14,8 +14,6 @@ A server's half that is `Seatwise` gets the single updates instead of their mean
 Both halves can have a state. It is saved with the round or with the update, and survives a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, runtime_checkable

@@ -12,8 +12,6 @@ sum goes wrong in two ways:
 A short absence is partial participation, as in the papers, and changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

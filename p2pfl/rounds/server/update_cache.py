@@ -5,8 +5,6 @@ It is made once, even if the server asks again or the client restarts.
 This module does not need torch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The compressed changes of the last rounds that one node has, and short summaries of them. No clock, no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Set
 from dataclasses import dataclass, field

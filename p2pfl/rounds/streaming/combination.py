@@ -4,8 +4,6 @@ All nodes must get the same bits. So this uses only sorting, integers, and singl
 which all processors compute alike. The rules of a server multiply matrices, and cannot promise that.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

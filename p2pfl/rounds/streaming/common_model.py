@@ -3,8 +3,6 @@
 The means are added as integers. So nodes that have the same changes have the same bits, in whatever order they came.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ counts only with its author's signature, and a whole model only if other nodes v
 their signatures, because after a partition the receiver may have no other neighbour that knows this model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Divides a model into fragments, and encodes the change of one."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

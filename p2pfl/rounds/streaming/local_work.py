@@ -1,7 +1,5 @@
 """Trains one node's model, and keeps the changes that it has not sent yet."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """The messages by which changes spread. Rounds count from 0."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.errors import ImpossibleValue

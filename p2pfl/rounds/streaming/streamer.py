@@ -1,7 +1,5 @@
 """A node that trains without waiting, and adds one compressed change to the common model in each round."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The result of a call as a program keeps it, and that of a pooled call to which no site has added a value."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

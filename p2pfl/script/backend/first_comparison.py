@@ -4,8 +4,6 @@ An equality test costs both sides far more than a hash, so one test covers many 
 single one. Only the tensors of a test that has failed, and that nothing else explains, get a test each.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

@@ -5,8 +5,6 @@ grid. On any one grid, the last bit can decide the cell. So there are several st
 chooses one on which its own numbers are far from the borders.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from functools import cache

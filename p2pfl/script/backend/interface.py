@@ -1,7 +1,5 @@
 """The interface between a loop of rounds and its topology: the calls of a group, or the client of a course."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Puts a `RecordGuard` before the calls of a member's program. The ledger's disk must not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

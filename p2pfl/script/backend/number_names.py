@@ -1,7 +1,5 @@
 """Names the numbers of a pooled call, for the history of a run."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ it is linked with, and they pass it on. No further mean holds the others back af
 before it ends. A server, or the adder of gossip, asks on behalf of the sites that have no link to each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

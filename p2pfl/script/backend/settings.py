@@ -1,7 +1,5 @@
 """The arguments that say how a group makes its rounds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

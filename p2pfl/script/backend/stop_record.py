@@ -1,7 +1,5 @@
 """The record of a stop that has followed a mean, which a run's folder keeps for restarts and for `load_run`."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A script's pooled call, and the copy of its pytree that either back end gets."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress

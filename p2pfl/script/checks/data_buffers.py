@@ -1,7 +1,5 @@
 """Stops a site whose buffers differ from the others' at the start of a run, since they may hold its data."""
 
-from __future__ import annotations
-
 from p2pfl.modules.buffers import KEEP_LOCAL
 from p2pfl.script.checks.interface import Stops
 

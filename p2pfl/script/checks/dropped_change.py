@@ -1,7 +1,5 @@
 """Stops a site that makes a change which no mean will get: after a mean, of a frozen parameter or of an adapter."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

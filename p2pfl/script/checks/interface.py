@@ -1,7 +1,5 @@
 """All that a check can do with a finding. It has no way to change a value, or to send one."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from p2pfl.privacy.words import Word

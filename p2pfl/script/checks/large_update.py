@@ -11,8 +11,6 @@ An endless loop skips such an update instead. It cannot wait for the third sign,
 batch passes, and a healthy site makes another one like it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import NamedTuple

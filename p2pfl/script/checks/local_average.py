@@ -1,7 +1,5 @@
 """Stops a site whose moving average follows its own steps, so that each site would end with another model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Stops a run whose mean has given a mask of 0 and 1 fractions. No site can know that before the mean."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 import numpy as np

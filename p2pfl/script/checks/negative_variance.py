@@ -1,7 +1,5 @@
 """Stops a run whose mean has made a variance negative. No site can know that before the mean."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from p2pfl.modules.variances import NamedValues, VarianceWatch, is_named_variance

@@ -1,7 +1,5 @@
 """Stops the site that gives a run's first weights, if the other sites have other ones."""
 
-from __future__ import annotations
-
 from p2pfl.script.checks.interface import Stops
 
 __all__ = ["check_agreed", "check_shared"]

@@ -7,8 +7,6 @@ near convergence a healthy training ends near the site's last weights too. So ei
 - The script has dropped the global model's arrays and kept its own, and its training has gone on beyond those.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

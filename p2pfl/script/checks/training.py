@@ -3,8 +3,6 @@
 A back end only shows them the first weights, each update and each mean. Nothing is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stops a site whose optimizers a restart would lose, since they belong to a library that p2pfl cannot watch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pfl.modules.stateful import unseen_library

@@ -1,7 +1,5 @@
 """Stops a site that trains a copy of the model, so that its update is zero."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl.modules.load_watch import TrainingFacts

@@ -1,7 +1,5 @@
 """Notices that a training draws from its random generators, as shuffling and dropout do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

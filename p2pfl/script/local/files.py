@@ -6,8 +6,6 @@
 The ranks load the latest save that all of them have, so their shards always fit together. All methods block.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A script may compute its rate from a counter of its own, or fill a new optimizer
 restored. But the steps of a round show the loss, so each round records how they have begun and ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The objects that a script names in `local=`, and the optimizers that are found beside them."""
 
-from __future__ import annotations
-
 import math
 import sys
 import weakref

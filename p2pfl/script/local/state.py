@@ -1,7 +1,5 @@
 """Saves a site's local state when a round ends, restores it, and says when it does not match the global model."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

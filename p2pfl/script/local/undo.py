@@ -4,8 +4,6 @@ Only the parts that a round has harmed go back. A cursor or a generator that wen
 batch again.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Hashable, Iterable, MutableMapping, Sequence

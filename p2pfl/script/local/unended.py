@@ -4,8 +4,6 @@ The local state is saved only when a round ends. A site that dies between its up
 training. With this model, it runs that round again as it was, although the round has its mean.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Courses word their messages for commands and course files, and so does a hub tha
 what it has written, so each message is reworded on its way to the program.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Notices the changes of a model that no mean will get, so that none is dropped or scored in silence."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

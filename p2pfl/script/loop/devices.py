@@ -4,8 +4,6 @@ Each thread has its own current stream. The script, the event loop and its worke
 orders their streams. So one waits for the devices whenever the work passes from one of them to another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The stay of a program in a group: from the opening of its site, over its admission, until it has left."""
 
-from __future__ import annotations
-
 from p2pfl.bounds import ENDLESS
 from p2pfl.errors import InvalidTree, UserError
 from p2pfl.group.member.entering import become_member

@@ -1,7 +1,5 @@
 """Runs the tasks of a program's own roles during its stay, in the same way in every topology."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence

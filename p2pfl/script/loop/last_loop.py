@@ -1,7 +1,5 @@
 """The loop of rounds that `Group.finish`, a later score and the end of a group's `with` refer to."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Leaving a group is not the end of a program, which may have further folds or an 
 when its process ends. Under `p2pfl launch`, the program is all sites together, and that command marks them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable

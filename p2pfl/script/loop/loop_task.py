@@ -1,7 +1,5 @@
 """Tells whether the task of a loop has left it in order, has failed, or was cut off."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -10,8 +10,6 @@
 `advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase but the first.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.script.backend.interface import DueFragment, Travelling

@@ -9,8 +9,6 @@ phases.py has the phases of the loop, and backend/interface.py what it needs fro
 `LoopCalls`. skips.py decides when a site adds nothing, and how long it pauses if the mean then has to wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The model and the local state of a script on one rank, and what happens to them between two rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

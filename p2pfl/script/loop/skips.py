@@ -4,8 +4,6 @@ An endless loop serves for months, so a bad batch must cost it a pause, and neve
 for the same mistakes, since its user is there to mend them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

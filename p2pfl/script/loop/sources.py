@@ -1,7 +1,5 @@
 """The code and the arguments with which this process was started."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ to the same script after a kill or a failure, which a scheduler may have restart
 since that is how a script is mended.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

@@ -4,8 +4,6 @@ A *stay* is all that happens within one `with Group(...)`. It opens the site, is
 leaves. `Group` only checks arguments, and passes each call on to its stay. The classes of stays are named `...Entry`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Decides when a member gives up its call without the word of a leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.consensus.founding import SETTLE_SECONDS

@@ -5,8 +5,6 @@ weights or a scaler do. So the members first average their buffers. The ranges o
 stops there if those hold its data. For running statistics, or with the word, the first weights get the mean.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """A member's part in a start among peers, by `rounds` or `start_from`: it compares its weights, and may give them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 

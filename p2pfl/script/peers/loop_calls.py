@@ -10,8 +10,6 @@ Each of them waits in `Program.ask`. The global model is not kept here, but read
 may be another one after any wait, also while the script trains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

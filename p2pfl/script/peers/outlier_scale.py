@@ -1,7 +1,5 @@
 """Saves the norms by which a member judges itself with outliers="skip". A converged run would never show them again."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

@@ -4,8 +4,6 @@ For the group, it is the last call of its round. So a member is in the next roun
 calls of that round wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace

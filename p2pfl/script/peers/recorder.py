@@ -1,7 +1,5 @@
 """Puts the results that a member's program gets into the history of its run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

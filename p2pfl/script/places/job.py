@@ -1,7 +1,5 @@
 """The place of a script that a standing site runs for a job. The process that runs the script hands in its host."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from pkgutil import resolve_name

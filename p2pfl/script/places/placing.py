@@ -1,7 +1,5 @@
 """Combines the arguments of a script's `Group` with the place that a command has given to the script."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import asdict, replace

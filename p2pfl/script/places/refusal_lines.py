@@ -4,8 +4,6 @@ The script runs in a plain `python script.py`, so the command sets a variable, w
 All other errors keep their tracebacks, and so does a program that only imports p2pfl.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """The hook through which a simulation gives a script's `Group` its node and its event loop."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

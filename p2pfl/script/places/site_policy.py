@@ -1,7 +1,5 @@
 """Finds the policy that a script would get on this host, for a service that starts scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.group.member.site_rules import given_policy

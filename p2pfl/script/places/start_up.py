@@ -4,8 +4,6 @@ The script runs in a plain `python script.py`, so that its tracebacks, its argum
 knows them. So the command sets variables, which the script's `import p2pfl` reads.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Any
 

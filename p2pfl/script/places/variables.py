@@ -1,7 +1,5 @@
 """The settings that a host gives to a script. Each is an option of `p2pfl node`, and an environment variable."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """The stay of one rank in a group, behind the same `Group` that a single process has."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """A loop of rounds on every rank of a site."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A tree of which each rank has a copy or a shard, and of which the speaker adds the whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The calls of a site with several ranks: all ranks come to each one, the speaker makes it, and all get its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Makes the baselines of a simulated script from the records of groups with a single member."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The simulated nodes of a script whose command names a topology."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace

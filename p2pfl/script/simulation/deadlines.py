@@ -5,8 +5,6 @@ no time, and its length may follow the weight, which only the call tells. So its
 deadline is postponed by as much. Everything else happens at the same virtual time as without a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, NamedTuple
 

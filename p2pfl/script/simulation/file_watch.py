@@ -1,7 +1,5 @@
 """Notes the files that a member's process reads and writes. On real hosts, no other member would have them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The caller of a simulation cannot fork them, since it may have used CUDA, polars or OpenMP.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

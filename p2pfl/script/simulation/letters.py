@@ -1,7 +1,5 @@
 """What a simulation and the processes of its members tell each other. No peer can write to their pipes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

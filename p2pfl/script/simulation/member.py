@@ -1,7 +1,5 @@
 """One simulated member: a start of its script, and the `Group` that it enters. All below that is the real code."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

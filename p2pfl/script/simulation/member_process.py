@@ -1,7 +1,5 @@
 """The life of a member's process: it runs the script, and the script's node whenever the script waits."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import gc

@@ -1,7 +1,5 @@
 """Warns of a simulation whose members may not all fit into memory, as soon as the first of them show it."""
 
-from __future__ import annotations
-
 import logging
 
 from p2pfl.errors import require

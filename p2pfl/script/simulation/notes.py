@@ -1,7 +1,5 @@
 """The caveats of a simulated script: mistakes that only show in a comparison of all members."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path

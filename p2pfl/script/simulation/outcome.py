@@ -1,7 +1,5 @@
 """`p2pfl.simulate` for a script, and its result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, suppress

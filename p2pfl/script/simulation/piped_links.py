@@ -1,7 +1,5 @@
 """The network within a member's process. The other end of each link is in another process; see router.py."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import deque

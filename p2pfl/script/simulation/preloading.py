@@ -1,7 +1,5 @@
 """Loads a script's libraries once, in the server from which its members are forked."""
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

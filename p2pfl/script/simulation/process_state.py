@@ -1,7 +1,5 @@
 """Gives each member of a simulated function its own copy of what Python keeps once for a process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Mapping, MutableMapping

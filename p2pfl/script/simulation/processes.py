@@ -4,8 +4,6 @@ The clock moves in windows as long as the least latency. Nothing that is sent in
 the members run in parallel within it, and a seed still repeats the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import io

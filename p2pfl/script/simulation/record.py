@@ -1,7 +1,5 @@
 """Collects what the members of a simulated group do: their bytes, their training and their results."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

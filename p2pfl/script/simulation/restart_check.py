@@ -4,8 +4,6 @@ These runs have no masks and no quantization, whose rounding is random and new a
 equal bit for bit, so no tolerance has to tell a small loss of state from rounding that the training has amplified.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import groupby
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The network between the processes of members: it gives each letter its time of arrival, and keeps it until then."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

@@ -1,7 +1,5 @@
 """The program of a simulated member: a Python file, or a function."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Sequence

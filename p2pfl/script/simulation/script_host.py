@@ -1,7 +1,5 @@
 """Chooses the simulated stay of a script: among peers, or in a course."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

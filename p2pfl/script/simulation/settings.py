@@ -1,7 +1,5 @@
 """The settings of a simulated script. They are options of `p2pfl simulate`, and keywords of `p2pfl.simulate`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Lets the members of a simulation check each signature once between them, since all get the same signed lists."""
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 from functools import cache

@@ -1,7 +1,5 @@
 """Finds tensors that several simulated members train, as when a function closes over one model."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable

@@ -1,7 +1,5 @@
 """A whole simulation of a script: its restart check, its baselines, its group, and the record in its folder."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

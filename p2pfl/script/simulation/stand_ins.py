@@ -1,7 +1,5 @@
 """Replaces the clocks and the event loop of the standard library for the code of a simulated script."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs the members of a function within the caller's process, one at a time; see turns.py."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -3,8 +3,6 @@
 So a run repeats exactly, and a script's own code takes no virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import math

@@ -1,7 +1,5 @@
 """The nodes of simulated members, and the delays and the bytes of the links between them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

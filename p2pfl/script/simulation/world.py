@@ -1,7 +1,5 @@
 """Runs the members of one simulated group: starts their scripts, kills them in outages, and starts them again."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

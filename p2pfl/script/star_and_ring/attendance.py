@@ -4,8 +4,6 @@ Only a masked star whose sums can have all sites keeps that rule. In any other m
 its start. The rule lies in the home of the run, since it covers the pooled calls around the course as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial

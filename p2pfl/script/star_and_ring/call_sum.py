@@ -3,8 +3,6 @@
 A masked sum survives the loss of a site, and the next adder can finish it; see consensus/held_sums.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping

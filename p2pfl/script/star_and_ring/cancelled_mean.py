@@ -1,7 +1,5 @@
 """Keeps a script in step with the others after it has cancelled `round.average`, as by `asyncio.timeout`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The nodes of a script's course that have neither the script nor data: its server, and edge servers."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence

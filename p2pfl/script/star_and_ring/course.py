@@ -1,7 +1,5 @@
 """Makes the course of a script from what its command says. Where that is silent, the course behaves like a group."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

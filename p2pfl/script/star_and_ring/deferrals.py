@@ -7,8 +7,6 @@
 3. A script that has a weight at last *reopens* its training. The server asks again once the reports promise a mean.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The stay of a script in a course: the work behind `Group` if it or its command names a topology."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

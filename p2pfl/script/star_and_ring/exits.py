@@ -4,8 +4,6 @@ A `break` does not say whether it is meant to end the run. If all sites that hav
 early stopping, it is. If one leaves alone, the others go on.
 """
 
-from __future__ import annotations
-
 from p2pfl.script.star_and_ring.course import ScriptCourse
 from p2pfl.script.star_and_ring.program import CourseProgram
 

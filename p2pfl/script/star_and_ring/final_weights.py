@@ -1,7 +1,5 @@
 """The model with which a site's course has ended, and the error of a site that lacks the common one."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.bounds import ENDLESS

@@ -4,8 +4,6 @@ That a run is over stands on the disk, so a server or any site of gossip can tel
 that a run had get its end, and those that it was still waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The weights with which a script enters its loop. The hub takes one site's, which compares them first."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A course uses its node up: it takes the seat, the tap and `run`, and the others 
 gets a guest, which has only the identity, the trust and the ports of the user's node.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 

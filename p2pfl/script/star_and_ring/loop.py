@@ -12,8 +12,6 @@ script's task comes here through `GroupRounds`:
 If a mean has to wait for this site's weight, `round_mean` returns without it; see deferrals.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Warns a site of gossip of the neighbours that its mean lacks, once for each absence."""
 
-from __future__ import annotations
-
 from p2pfl.group.status.absences import AbsenceWatch
 from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.node.events import Bystander, Event, Observer, UpdateMissing

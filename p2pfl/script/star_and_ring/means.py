@@ -3,8 +3,6 @@
 Edge servers report to the hub, which alone knows whether their means have reached the global model.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from copy import deepcopy

@@ -3,8 +3,6 @@
 A script reads `group.index` and pools numbers before it has a model. The course can begin only at `group.rounds`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable

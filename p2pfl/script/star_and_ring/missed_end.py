@@ -3,8 +3,6 @@
 A site with a server asks only that. In gossip it asks any site, and has to trust the one whose model it takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The global models of a node: those that it stores, the mean of a sampled round, and a final one that it missed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

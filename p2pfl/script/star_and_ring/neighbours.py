@@ -1,7 +1,5 @@
 """Tells a program's own roles which nodes are next to theirs, and which site each one is."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from p2pfl.course.building.seats import build_topology

@@ -4,8 +4,6 @@ A site trains no round before the newest one that it has had, and tells the serv
 sites' model, or stops all nodes. A healthy run has none of these messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

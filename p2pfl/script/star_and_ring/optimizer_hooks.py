@@ -1,7 +1,5 @@
 """Applies what an algorithm asks of a script's optimizer in one training after another, and reports the steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl.compute.array_functions import Correction

@@ -1,7 +1,5 @@
 """Reads the settings of a course from the command line of a script."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import field, make_dataclass
 from itertools import takewhile

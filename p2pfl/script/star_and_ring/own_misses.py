@@ -1,7 +1,5 @@
 """Finds the means that lack this site in the record of a course; group/calls/misses.py does that among peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

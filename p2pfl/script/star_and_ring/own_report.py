@@ -1,7 +1,5 @@
 """Keeps the adder informed of where this script is, and takes its verdicts; see whereabouts.py and referee.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

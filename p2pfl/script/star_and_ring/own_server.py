@@ -1,7 +1,5 @@
 """The server of a course within an asyncio program: the work behind `Group.serve`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Turns the arguments of a `Group` into the course, the folder and the node of a site or of a server."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import fields, replace
 from functools import partial

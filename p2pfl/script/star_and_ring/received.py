@@ -7,8 +7,6 @@ claim about each with its keys, and no sum has two sites whose claims contradict
 Honest sites miss rounds and results, so they compare only what both have got.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

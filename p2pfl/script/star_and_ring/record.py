@@ -1,7 +1,5 @@
 """Stores a node's facts about the run of a script, beside the run folder of its course."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

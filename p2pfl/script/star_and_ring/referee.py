@@ -1,7 +1,5 @@
 """The adder's decisions about the loop: its start, the round of a script that restarts, and an early end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 

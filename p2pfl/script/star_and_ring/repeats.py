@@ -4,8 +4,6 @@ Either the site's saved local state lacks the round, or the other sites need thi
 The script can get to that point only by training, so it trains, but that update is not sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The results that a node of a script's course knows: for `group.history`, for late sites, and for a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A site is *outside* from its arrival in a running loop, and from its retirement,
 it the models while it is linked, but no pooled call of a round waits for it, and nobody is warned that it is missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from p2pfl.node.node import Node

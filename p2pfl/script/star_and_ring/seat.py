@@ -4,8 +4,6 @@ Its life has four stages: `running` starts the node, `take_seat` joins the run, 
 `leave` stays for as long as other nodes need this one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine

@@ -3,8 +3,6 @@
 A node is in one run at a time. The server follows its sites, and an edge server follows the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The requests by which the adder makes the sum of a pooled call, and the terms that both sides derive."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The trainings that a course asks of a site. Each waits here until the script's loop takes it as a round."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Turns a script's trained model into the update that the course has asked for, and finds the record of its mean."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

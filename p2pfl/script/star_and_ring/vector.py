@@ -1,7 +1,5 @@
 """Converts between the flat tree of a loop, whose leaves have any types, and the float32 arrays of a course."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np

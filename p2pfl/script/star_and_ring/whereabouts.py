@@ -3,8 +3,6 @@
 The node that pools the calls is the *adder*: the hub, or in gossip the lowest seat that a site can reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Reads the model with which a script's course has ended."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads the global model of a stored run, without the run's script and without torch."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ can read it at any time, and an older model is a hard link to it. So is `previou
 may yet find that the last mean is spoilt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Their docstrings state the invariants, which are numbered as in docs/explanation/faults.md.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The record of a run that a checker reads, and the violations that it reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Records a simulated run for the checkers: events, packets, files, faults, and its end."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator

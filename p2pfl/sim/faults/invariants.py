@@ -1,7 +1,5 @@
 """The invariants that hold for each algorithm, numbered as in docs/explanation/faults.md. `checkers` tests them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from p2pfl.learn.compression.settings import CompressSpec

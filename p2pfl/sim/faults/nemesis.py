@@ -7,8 +7,6 @@ FoundationDB's simulation (J. Zhou et al., "FoundationDB: A Distributed Unbundle
 All faults end at some time. A course that does not reach its end after that has a bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

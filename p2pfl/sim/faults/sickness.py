@@ -3,8 +3,6 @@
 Some of them last far longer than the course, so the others must get on without the sick host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence

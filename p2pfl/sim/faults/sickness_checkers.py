@@ -1,7 +1,5 @@
 """The invariants I17 to I20: no sick host uses up, freezes or splits a run, or gets a sound one blamed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from p2pfl.consensus.events import LeaderElected

@@ -4,8 +4,6 @@ In round r, seat s adds 1 to coordinate r * n + s of the model. A weighted mean 
 each seat in its coordinate: 0 if it was left out, twice as much if it was counted twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Faults of courses that outlive their nodes: these join, leave, are removed, or die at a step of the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

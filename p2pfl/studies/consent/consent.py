@@ -3,8 +3,6 @@
 Each site in a job names in its yes whose consent it needs, and sends nothing before these sites have signed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial

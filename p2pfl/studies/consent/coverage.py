@@ -1,7 +1,5 @@
 """Tells whether a job lies within the study that it names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

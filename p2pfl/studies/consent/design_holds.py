@@ -1,7 +1,5 @@
 """Pauses a running job for a person. Its final design is known only after its first sums, and so after the yes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Holds the final design of a running job against the rules of a site, and against its earlier answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import islice

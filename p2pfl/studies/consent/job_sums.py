@@ -1,7 +1,5 @@
 """Records which sites the sums of a script's jobs really had, since a job may lose a site that has consented."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Holds a job against the rules of a site: it is refused, waits for a person, or is accepted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any

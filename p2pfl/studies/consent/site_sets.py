@@ -1,7 +1,5 @@
 """Finds the sites whose own totals follow from answers over different sets of sites."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The studies at one member: it proposes its own, lets a person decide on them, and applies them to jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce

@@ -1,7 +1,5 @@
 """Says in plain words what the approval of a study allows. All that a study covers or logs must be named here."""
 
-from __future__ import annotations
-
 from p2pfl.studies.jobs.jobs import StudyProposal
 from p2pfl.studies.sites.federation import Federation
 

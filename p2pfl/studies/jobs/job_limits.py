@@ -1,7 +1,5 @@
 """The limits on the work that one job may cause at a site. Those on its design are in tables/sums/added.py."""
 
-from __future__ import annotations
-
 from p2pfl.data.expression_syntax import Expression, in_sequence, parse
 from p2pfl.data.specs import DataSpec
 

@@ -1,7 +1,5 @@
 """Offers, jobs and decisions as sites exchange them, and the views that a site's user gets of them."""
 
-from __future__ import annotations
-
 import hashlib
 import textwrap
 import time

@@ -1,7 +1,5 @@
 """A reason to ask a person before a job, and the effect that an approved study has on it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

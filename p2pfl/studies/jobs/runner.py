@@ -1,7 +1,5 @@
 """The interface between a service and the code that runs one kind of job."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 In doubt, two courses differ: that costs a second job, while a false match would give a wrong answer.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from functools import lru_cache

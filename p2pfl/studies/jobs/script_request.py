@@ -1,7 +1,5 @@
 """The course of a job that names a script. It has the form of a course, so that it is listed like any other job."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any

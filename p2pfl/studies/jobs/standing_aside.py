@@ -1,7 +1,5 @@
 """A site with too few rows for a question stands aside, and the question goes on with the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps the jobs of a site on its disk: a folder for each, and one audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Reads and writes NAME.dictionary.toml, in which a site sees and corrects how its table is read."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import MISSING, dataclass, field, fields

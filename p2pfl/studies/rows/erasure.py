@@ -1,7 +1,5 @@
 """Removes from the folders of ended jobs all that may quote a row of an earlier version of the data."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

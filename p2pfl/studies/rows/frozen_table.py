@@ -1,7 +1,5 @@
 """A frozen copy of a site's table as its data dictionary reads it, and the guesses that complete the dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The outcome follows from the job and the dictionary alone. Otherwise a job could ask whether any cell has some text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from p2pfl.data.arrays.arrays import class_name

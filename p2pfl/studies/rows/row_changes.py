@@ -1,7 +1,5 @@
 """Finds the rows of one version of a table in the next, by their values as read, and the cells that have changed."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

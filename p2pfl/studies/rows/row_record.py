@@ -4,8 +4,6 @@
 those of the final design. This catches mistakes and plain attacks; clever arithmetic can still show a person.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

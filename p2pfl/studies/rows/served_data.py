@@ -1,7 +1,5 @@
 """A data set that a site serves: its frozen versions, its offer, and its table as a course reads it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, fields, replace

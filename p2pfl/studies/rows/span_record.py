@@ -4,8 +4,6 @@ Any combination of these columns has a known sum. Three subsets, or three outcom
 although no two of them differ by a few rows.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

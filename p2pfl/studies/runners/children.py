@@ -1,7 +1,5 @@
 """Starts and watches the child processes of jobs, once each site has a slot for its own."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Puts the site's judgement before the first sum on each design of a job, and limits the time of its sums."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from p2pfl.data.site_table import SiteTable

@@ -1,7 +1,5 @@
 """Counts the sites behind each category. Masks do not hide the totals of a category that only one or two sites have."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Annotated

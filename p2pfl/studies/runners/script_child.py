@@ -1,7 +1,5 @@
 """The child process of a script's job: it runs the site's own file, and gives each `Group` the place of the job."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -5,8 +5,6 @@ when all have. They cannot tell each other that, since the one that is killed ma
 Their services can: they answer from the disk, whether their child runs or not.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Tells the parties of a script's job what its rounds wait for, and what its sites have warned of."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Annotated, Literal

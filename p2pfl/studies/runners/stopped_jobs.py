@@ -4,8 +4,6 @@ Such a job has no signed result. Each of its sites has the global model and the 
 round behind. So whoever fetches asks all, and takes the files of the one that has come furthest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

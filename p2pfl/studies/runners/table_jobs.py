@@ -1,7 +1,5 @@
 """Runs methods on tables inside a service. Each job is a topic of the node's sums, so jobs interleave."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The child process of a training: an ordinary node, which its service starts with the folder of the job."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, chdir, closing

@@ -1,7 +1,5 @@
 """Runs the jobs that train by a course, and hands out the model of any finished training."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

@@ -5,8 +5,6 @@
 Each socket begins with the seat of the far end. The children then shake hands, so the services see only sizes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -3,8 +3,6 @@
 To the script, that is a restart like any other. The job itself is a new one, so all rules of the sites hold again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The policy of a script in a job: the site's policy.toml, which the script's table in site.toml can only tighten."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, fields
 from typing import Any

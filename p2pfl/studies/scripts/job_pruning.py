@@ -1,7 +1,5 @@
 """Frees the disk after a script's job, so that a site keeps its last model and no further copies."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container

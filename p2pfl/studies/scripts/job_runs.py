@@ -1,7 +1,5 @@
 """The runs of scripts' jobs in a service's folder, as `p2pfl runs` lists and removes them. No service needs to run."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The runs of a script as its job's submitter gets them: the global model and the pooled numbers, and nothing else."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

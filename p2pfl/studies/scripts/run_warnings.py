@@ -4,8 +4,6 @@ A warning's own text may quote the data, or name a path. So only its kind and it
 has the words.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

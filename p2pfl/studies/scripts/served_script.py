@@ -1,7 +1,5 @@
 """A table [scripts.NAME] of site.toml: the offer that others see, and the site's review of a job for it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Collection

@@ -4,8 +4,6 @@ It has no script, and only the list reloads, so a button never changes under the
 the service, and is in the link: a cookie would also go to the ports of other users.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """A site's part in a job: it decides, asks a person, consents, runs the job, and signs what it has to say."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Tells the user of a site how each job stands, and what it waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Runs a site's service as a process: its node, its control socket and its output."""
 
-from __future__ import annotations
-
 import asyncio
 import filecmp
 import gc

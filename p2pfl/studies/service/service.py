@@ -1,7 +1,5 @@
 """The service of a standing site: it follows the federation, starts its part in each job, and answers its user."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

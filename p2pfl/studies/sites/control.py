@@ -1,7 +1,5 @@
 """Lets commands and notebooks reach the service of their folder, over a socket that only its user can open."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Spreads profiles, studies, jobs and decisions. Each message has all that is known, so it can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

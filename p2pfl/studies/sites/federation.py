@@ -3,8 +3,6 @@
 Only the founder says who votes on its successor. If others could add voters, one of them could make up a majority.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path

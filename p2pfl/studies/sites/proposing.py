@@ -1,7 +1,5 @@
 """Turns what an analyst says of a study into a proposal, and finds the proposal again."""
 
-from __future__ import annotations
-
 import datetime
 from collections import ChainMap
 from collections.abc import Iterable, Mapping

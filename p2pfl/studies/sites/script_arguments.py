@@ -1,7 +1,5 @@
 """The arguments that a submitter may give to a site's script. None is free text, so no submitter can name a path."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads site.toml, and adds a table with safe rules for each new data set."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Collection, Mapping, Sequence

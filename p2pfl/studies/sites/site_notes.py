@@ -1,7 +1,5 @@
 """Tells the user of a site, when its service starts, of protection that its files seem to give and do not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 

@@ -1,7 +1,5 @@
 """The files by which a service tells its child what to train, and learns how that has ended."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

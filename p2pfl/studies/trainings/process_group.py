@@ -1,7 +1,5 @@
 """Runs a command in a process group that has limits, and never outlives this process. It is no sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

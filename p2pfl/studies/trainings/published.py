@@ -1,7 +1,5 @@
 """The run folder that a submitter without a seat may fetch. It has only what every site of the job has got."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

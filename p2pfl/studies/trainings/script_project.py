@@ -1,7 +1,5 @@
 """The files that make up a site's script, and their digest."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import os

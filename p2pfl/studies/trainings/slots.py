@@ -4,8 +4,6 @@ A job takes its slots in the order of the sites' ids, so two jobs do not wait fo
 order, and a site may stay away. So a lease lasts only while all sites confirm theirs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A consent is signed, so any node may pass it on. A stance and a wait are only th
 attempt fail, because each site checks the list by its own rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable

@@ -3,8 +3,6 @@
 This decides only how long a site is waited for. Whether a masked sum may lack it is for sums/stance.py to decide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

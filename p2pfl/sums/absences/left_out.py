@@ -6,8 +6,6 @@ left-out/by.txt    the names of the sites that have consented in this site's pla
 late.json          the names of the sites that the run has last waited for, by id, so that the command knows them
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

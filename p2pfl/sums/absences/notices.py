@@ -1,7 +1,5 @@
 """Tells the people at a site for whom its run waits, why, and how it can go on."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ A host sends only the kinds of messages that course/policy/disclosures.py lists 
 and MASKED_SUMS, PLAIN_SUMS or SITE_NOTE for answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import cast

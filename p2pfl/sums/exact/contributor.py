@@ -21,8 +21,6 @@ its history by a digest, to which the masks are bound. So a total means somethin
 the same entries. A site keeps them in memory, and gets them again after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence

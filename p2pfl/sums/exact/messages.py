@@ -1,7 +1,5 @@
 """The messages of exact sums. A `topic` names the contributor that a request is for, since a node may have several."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfl.errors import RemoteProtocolError

@@ -4,8 +4,6 @@
 answers and does the arithmetic. The *survivors* are the members whose masked vectors are in the sum.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress

@@ -5,8 +5,6 @@ Another session may begin during any `await`. So a handler checks its pledge aga
 it signs a vector or reveals a share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

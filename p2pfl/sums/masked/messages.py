@@ -1,7 +1,5 @@
 """The messages of a masked sum, after its members have advertised their keys. secagg.py explains the stages."""
 
-from __future__ import annotations
-
 from p2pfl.sums.sliced.recipe import SlicePlan
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

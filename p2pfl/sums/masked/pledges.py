@@ -22,8 +22,6 @@ The journal's file is written anew for each pledge, so it must stay short. Where
 in a group, that file has only the newest bases. The others lie in a second one, which is written much less often.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

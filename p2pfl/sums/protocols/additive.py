@@ -11,8 +11,6 @@ have seen the same list and trained from the same model. unanimous.py has the st
 share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The first stage of every masked sum, for both sides: clients advertise signed keys, and all get the same list."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Container, Sequence, Sized
 

@@ -11,8 +11,6 @@ The masks are also bound to the site's `terms`, such as its course. Otherwise a 
 under which they add zeros.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence

@@ -15,8 +15,6 @@ A node that is not exposed cannot be computed exactly. No more than this is prom
 reveals either of them well. Noise protects against that.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

@@ -17,8 +17,6 @@ For the same reason, a neighbour that has not trained stays on the list. The rec
 that it is *idle*, and does not count among the sites that hide the others.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -16,8 +16,6 @@ The same sum can *compare* values. Each pair derives a mask from its secret and 
 cancel only if all members have the same one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

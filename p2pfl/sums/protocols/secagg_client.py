@@ -10,8 +10,6 @@ their shares of its *mask seed* instead, from which its agreed masks follow. Bot
 vector, so a client reveals one share or the other for each neighbour, and never both.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice

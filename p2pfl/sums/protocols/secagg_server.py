@@ -5,8 +5,6 @@ fails if too few clients are left, or if a seed cannot be recovered from its sha
 has those that dealt or revealed wrong shares.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial

@@ -15,8 +15,6 @@ Among more sums of shares than the threshold, a wrong one is noticed, and up to 
 can tell whether its sender has added wrongly, or was dealt a wrong share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ signatures are those of secagg.py: two clients agree on the same key only if bot
 parameters. Each stage happens once. If a client is lost after the list is closed, the session fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import numpy as np

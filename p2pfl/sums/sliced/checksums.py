@@ -7,8 +7,6 @@ make; see N. Higham: "Accuracy and Stability of Numerical Algorithms", 2002, sec
 The factors are public. So this finds a broken adder, and not one that makes its errors cancel on purpose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The faults that the checksums of slices find."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl.node.events import Trouble

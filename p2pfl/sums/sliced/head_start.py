@@ -8,8 +8,6 @@ Unless the plan is urgent, a peer asks for the slices of the sum only after it h
 memory of the slices that it has added, and still come as early as the leader's answers do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol

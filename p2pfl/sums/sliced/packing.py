@@ -1,7 +1,5 @@
 """The forms in which a slice travels. Floats take a shorter one if that loses no bit."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.sums.vectors import Vector

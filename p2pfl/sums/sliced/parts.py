@@ -1,7 +1,5 @@
 """A slice with its checksums, as a peer holds it, and the checks that it has to pass."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The description of a sum by slices, from which every peer can make the sum itself."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

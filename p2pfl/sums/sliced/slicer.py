@@ -13,8 +13,6 @@ a sender has signed different checksums for different peers. A peer that gives d
 different peers is noticed by their hashes. A peer that sends a wrong update is not noticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

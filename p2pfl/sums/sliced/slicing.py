@@ -1,7 +1,5 @@
 """The leader's side of sums by slices. It handles only lists and hashes; slicer.py moves the numbers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The one buffer of a large masked sum. It holds a member's update, then the sum, and is given up for the result."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Measures how far the floats of a flat tree have moved."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -7,8 +7,6 @@ Nobody says which numbers are ratios, so each number is read as one if its round
 that passes is moved by no more than such an error.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.sums.vectors import Vector

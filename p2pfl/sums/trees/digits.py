@@ -4,8 +4,6 @@ A digit has up to 24 bits and a sign. All members' digits add up within a word, 
 Scales are powers of two, which makes sums such as 0.5 + 0.25 exact.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 torch and JAX are never imported here. A tree can have their arrays only if its owner has loaded them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence

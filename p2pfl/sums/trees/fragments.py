@@ -3,8 +3,6 @@
 A. Douillard and others: "Streaming DiLoCo with overlapping communication", 2025, https://arxiv.org/abs/2501.18512.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The names, types and shapes of the leaves of a tree, and their places in one flat array of bytes."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

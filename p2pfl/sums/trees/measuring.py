@@ -1,7 +1,5 @@
 """What a member of a sum of trees says of each leaf in the ranges: how far it reaches, blurred, and its digests."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ A total of such words can still be finer than the last place of a short type, or
 There, a member first rounds its share to whole units, as for any large leaf; see rounding.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

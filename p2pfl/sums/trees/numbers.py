@@ -1,7 +1,5 @@
 """Single numbers whose types differ among the members, as with `hits / found if found else 0`. They meet as doubles."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import numpy as np

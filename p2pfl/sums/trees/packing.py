@@ -4,8 +4,6 @@ A number, a text, a truth value or None stands for itself. Anything else is a li
 names no class: the objects that it is loaded into decide the types.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter, OrderedDict, deque

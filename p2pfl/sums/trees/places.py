@@ -1,7 +1,5 @@
 """Where the leaves of a tree lie among the ranges of a sum, and among its words."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise

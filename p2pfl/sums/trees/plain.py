@@ -1,7 +1,5 @@
 """The mean or the sum of flat trees that are not masked."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

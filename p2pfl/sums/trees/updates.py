@@ -4,8 +4,6 @@ The leaves are the vector's tensors, then its loss, and with `clip` the share of
 only says how each leaf is sent, by the settings of [course.secagg].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

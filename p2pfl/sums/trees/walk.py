@@ -1,7 +1,5 @@
 """Takes the leaves out of a caller's pytree, and puts other leaves into containers like its own."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence

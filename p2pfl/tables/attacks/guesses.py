@@ -1,7 +1,5 @@
 """An attacker's guesses at single rows of tables, and their check against the true rows."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable, Iterator, Sequence

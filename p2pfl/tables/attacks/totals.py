@@ -5,8 +5,6 @@ On totals with noise, the same attacks are tried by rounding the counts.
 rows = dict(checked(guesses_of(heard), tables))  # `heard`: each question with its total; see TableNode.watch
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

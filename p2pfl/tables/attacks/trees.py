@@ -5,8 +5,6 @@ column, which joins such cells. The other columns are those with which the trees
 that is known in full is subtracted from the histograms of all rounds, which leaves further rows alone in their cells.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby, islice, product

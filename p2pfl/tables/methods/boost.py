@@ -5,8 +5,6 @@ trees are those of its method `hist` on the same bins. Only the leaves for the a
 to medians, which sums cannot give.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal
 

@@ -3,8 +3,6 @@
 A site runs the whole method without masks on its own table, so its rows meet all limits on small cells by themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast

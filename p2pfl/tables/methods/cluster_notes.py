@@ -3,8 +3,6 @@
 A cluster that spans sites would need its scores added before they are squared, which would show that cluster's sums.
 """
 
-from __future__ import annotations
-
 from p2pfl.tables.methods.regressing import FitState
 
 __all__ = ["cluster_notes"]

@@ -4,8 +4,6 @@ Either would change a model without an error. Texts are compared by the values t
 that are too rare to be named, are compared by a masked count of the sites that use each coding.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from difflib import get_close_matches

@@ -14,8 +14,6 @@ With weights, strata, late entry or a test of proportional hazards, two sums com
     weights     the sums of their weights
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

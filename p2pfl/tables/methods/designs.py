@@ -1,7 +1,5 @@
 """Arranges the columns that the methods add up, so that a site can judge them; see sums/added.py."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

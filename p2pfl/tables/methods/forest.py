@@ -4,8 +4,6 @@ L. Breiman: "Random Forests", Machine Learning 45, 2001, https://doi.org/10.1023
 drawn without replacement, trees have a limited depth, and each of more than two classes has trees of its own.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 
 from p2pfl.learn.columns.tree_growing import forest_share

@@ -1,7 +1,5 @@
 """Makes a method on tables from two pure functions on plain data. It is the way for a user's own method."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any

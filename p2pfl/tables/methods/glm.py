@@ -3,8 +3,6 @@
 J. A. Nelder, R. W. M. Wedderburn: "Generalized linear models", 1972. The robust errors are White's of 1980 (HC0).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ the times between each two powers of two, which settle the grid
 the events and censorings in each cell of the grid, for each group; with course.weight, also their weights
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ S. Lloyd: "Least squares quantization in PCM", IEEE Transactions on Information 
 centres are drawn around the mean, as no row may serve as one. A centre with fewer than `min_rows` rows does not move.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ The regression then starts anew, as if its formula named these knots. R takes th
 bounds. These are values of single persons, so the bounds here have `min_rows` persons at or beyond them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Unites the categories that the sites name, in the order that their files declare."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise, product

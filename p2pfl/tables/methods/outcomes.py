@@ -1,7 +1,5 @@
 """The checks of labels and times that `glm`, `cox` and `kaplan-meier` share, and the choice of the event."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -14,8 +14,6 @@
 The outcome is a `Design`. The method's `TableLearner` takes over from there.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Turns the totals of one column into what `statistics` publishes of it, and compares groups and sites."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations

@@ -1,7 +1,5 @@
 """The questions of `statistics`, and a site's answers to them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from fractions import Fraction

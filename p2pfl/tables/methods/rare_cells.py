@@ -9,8 +9,6 @@ A column of numbers counts as a flag if one value is that of half its rows. Thes
 The cells of an interaction count as one more column. They are checked under every policy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import combinations_with_replacement

@@ -1,7 +1,5 @@
 """The records of what the agreement of the sites changes in their rows. They are published, so small counts are not."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfl.data.changes import DataChange, DataRecord

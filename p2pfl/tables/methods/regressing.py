@@ -7,8 +7,6 @@
 As in R, rows with a missing cell are left out, and so is a term that is a linear combination of earlier ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from abc import abstractmethod

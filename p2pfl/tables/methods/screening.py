@@ -7,8 +7,6 @@ A column keeps its bounds if some rows lie beyond them, and fewer than `min_rows
 values take the centre in their place. A flag with three ones is such a column, too.
 """
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 from typing import Literal

@@ -3,8 +3,6 @@
 A site looks at its whole table and at no derived column, so that no job can aim the count at a person.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -12,8 +12,6 @@ questions.py has the answers of a site, totals.py takes them, and publishing.py 
 weighing.py has all that course.weight adds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

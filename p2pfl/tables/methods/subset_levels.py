@@ -4,8 +4,6 @@ A site also names the values that are frequent in its whole table, which tells n
 is frequent in no site's subset, the stage `levels` adds up its persons. Those with too few stay without a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

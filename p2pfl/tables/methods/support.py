@@ -4,8 +4,6 @@ Strata and late entry can leave few rows that `cox` compares, and weights can le
 The inverse of a covariance has sums over each cell of two flags.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Takes the answers to the questions of questions.py, one stage after the other."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Sites send the histograms of the smaller of two siblings only; the other's are t
 are integers, and all draws follow from the seed and the content of rows. So the dealing of rows changes no bit.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The history of a question is the `TreeTask`, and then the `GrownTrees` of each r
 question and the table alone. The scores and places of the rows are kept only to save time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@
 A weighted value is shown only if its unweighted twin is, and if no few persons have most of its weight.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The rows of a table as cells of bins, and trees that lead them to leaves. Trees on whole rows use both."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

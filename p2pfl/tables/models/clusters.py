@@ -1,7 +1,5 @@
 """The result of k-means, and the space in which it measures distances. Needs no torch."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import ClassVar, Literal
 

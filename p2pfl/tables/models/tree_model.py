@@ -1,7 +1,5 @@
 """Boosted trees or a forest on whole rows, as the result of a course."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

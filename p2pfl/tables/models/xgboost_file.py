@@ -3,8 +3,6 @@
 Its features are the terms of the design: numbers as they are, and a flag for each category.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The families and terms of a regression, its table of estimates, and the results of `glm` and `cox`."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Makes the terms of a formula from those of its single columns, with the treatment contrasts of R."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product

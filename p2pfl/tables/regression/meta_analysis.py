@@ -1,7 +1,5 @@
 """Pools the estimates of single sites with random effects, by restricted maximum likelihood, like `rma` of metafor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Newton's method on totals: each step needs the deviance, the gradient and the information matrix of all rows."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal, Self

@@ -4,8 +4,6 @@ D. Y. Lin, L. J. Wei: "The robust inference for the Cox proportional hazards mod
 P. M. Grambsch, T. M. Therneau: "Proportional hazards tests and diagnostics based on weighted residuals", 1994.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

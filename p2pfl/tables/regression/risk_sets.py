@@ -4,8 +4,6 @@ D. R. Cox: "Regression models and life-tables", 1972. B. Efron: "The efficiency 
 censored data", 1977.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ E. L. Kaplan, P. Meier: "Nonparametric estimation from incomplete observations",
 curves are those of Aalen and Johansen, with the variance of the delta method.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

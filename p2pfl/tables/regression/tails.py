@@ -3,8 +3,6 @@
 The continued fractions are 8.9.2 and 8.17.22 of NIST's Digital Library of Mathematical Functions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import count, islice

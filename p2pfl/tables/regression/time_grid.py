@@ -1,7 +1,5 @@
 """A grid of times on which sites count events, and the merging of its cells. A cell includes its upper edge."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import Self

@@ -4,8 +4,6 @@ The variance is the infinitesimal jackknife of R's `survfit(robust = TRUE)`. Row
 same way have the same influence for each unit of weight, so the sums of their weights and of the squares suffice.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -3,8 +3,6 @@
 Places are percentages, so a picture fits any width without a script. The live page's drawings.css has the classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from typing import cast

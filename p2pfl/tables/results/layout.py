@@ -3,8 +3,6 @@
 A result may come from a peer, so a picture has a limited number of marks, and none outside its axes.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from dataclasses import dataclass

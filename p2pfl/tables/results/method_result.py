@@ -5,8 +5,6 @@ come from a peer or a file, so `__post_init__` raises ValueError for all that wo
 ever, such as lists that differ in length, or a tree with a cycle.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterable, Sequence

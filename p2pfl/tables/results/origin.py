@@ -1,7 +1,5 @@
 """The sites, data versions and subset behind a result of standing sites."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

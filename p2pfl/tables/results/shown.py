@@ -3,8 +3,6 @@
 Every text is plain text, and may contain names that sites chose. Whoever prints or draws it escapes it.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec import Struct

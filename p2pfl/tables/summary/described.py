@@ -1,7 +1,5 @@
 """Words the result of `statistics` as tables of text, for the terminal, the report and the page. Needs no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from datetime import date, timedelta

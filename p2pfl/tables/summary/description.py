@@ -4,8 +4,6 @@ Each list called "by group" has the value for all rows first, and then one for e
 number, `<10` or `hidden`. None stands for any other value that is hidden or does not exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from typing import Literal
 

@@ -3,8 +3,6 @@
 It reads only the published result of `statistics`, so no p-value can give a hidden count away.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

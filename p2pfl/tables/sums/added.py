@@ -1,7 +1,5 @@
 """The rows and columns behind the sums of a method, in the form in which a site can judge them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable

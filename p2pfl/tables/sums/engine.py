@@ -4,8 +4,6 @@ With a server, seat 0 adds and advances. Among peers, every site does so by itse
 site is awaited, because going on without it would show its share as a difference.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The events of a method on tables."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pfl.node.events import Event

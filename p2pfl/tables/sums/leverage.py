@@ -2,8 +2,6 @@
 leverage 1, and the sums can be solved for its values. D. C. Hoaglin, R. E. Welsch: "The hat matrix", 1978.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -1,7 +1,5 @@
 """The parts of a method on tables: pure functions that answer a question, and that advance by the total."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Literal, Protocol

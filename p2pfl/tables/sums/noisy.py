@@ -5,8 +5,6 @@ charges its ledger for the whole run before its first answer, and then keeps cou
 Held-out persons are in no other sum, so their sums have a budget of their own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Generator, Sequence

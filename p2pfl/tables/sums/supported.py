@@ -3,8 +3,6 @@
 The total comes back with every question on that design. See leverage.py for its content.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The columns that all sites of a method on tables have agreed on, and their encoding as numbers. Needs no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

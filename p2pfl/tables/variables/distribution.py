@@ -7,8 +7,6 @@ That is too coarse if a long tail or some far values decide the deviation. Up to
 powers of two that the quantiles lie between, which an earlier sum has found.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The rows of a site that are at risk at each event, with strata and late entry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """Measures a model on tables by sums over rows, so that sites can pool its metrics in one more masked sum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from fractions import Fraction

@@ -3,8 +3,6 @@
 Counts of different sites add up. Those of different cells do not, as a person can be in several; `shares_at` does.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 

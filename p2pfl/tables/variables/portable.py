@@ -4,8 +4,6 @@ BLAS, LAPACK, and the `exp` and `log` of numpy and of C choose their code by the
 These functions use only single additions, products, quotients and roots, which IEEE 754 defines, in a fixed order.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Sums of squares and of products without rounding errors, so that every host and every BLAS gives the same bits."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

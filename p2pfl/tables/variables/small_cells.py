@@ -1,7 +1,5 @@
 """Hides small counts in published tables, and as many other counts as keep the totals from giving them away."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import product

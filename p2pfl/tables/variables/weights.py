@@ -1,7 +1,5 @@
 """The weights of rows, and whether a weighted sum is nearly that of a few persons."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 

@@ -3,8 +3,6 @@
 A job states its cost, so that it takes virtual time in a simulation. Costs are counted in products of two ciphertexts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

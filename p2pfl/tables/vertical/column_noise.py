@@ -8,8 +8,6 @@ The noise is Gaussian, with a deviation of half the step between neighbouring va
 best guess between two such values, if they are equally likely, is then wrong in 16 of 100 cases.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from statistics import NormalDist

@@ -13,8 +13,6 @@ A number can also be so far from all others that it decides the sum. The share o
 is its leverage, a diagonal element of the projection on the columns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

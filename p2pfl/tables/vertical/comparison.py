@@ -12,8 +12,6 @@ p2pfl/crypto/intersection.py and share_tables.py have the cryptography. The part
 If it cheats, or one passive party tells it the secret, it learns for any id that it sends whether a party has it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence

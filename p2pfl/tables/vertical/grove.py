@@ -1,7 +1,5 @@
 """A party's columns, sorted into bins, and its part of the trees."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Mapping

@@ -11,8 +11,6 @@ A label is flipped alike in every run with the same key, id and epsilon, so that
 epsilon or another key, or in a table without ids whose rows have moved, it is flipped anew, and the epsilons add up.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable

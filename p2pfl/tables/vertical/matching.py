@@ -1,7 +1,5 @@
 """Reports the rows and columns that the parties of a vertical course use, and ids that differ only in form."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass

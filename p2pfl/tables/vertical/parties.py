@@ -14,8 +14,6 @@ If a passive party is lost, its part of the model remains, and the active party 
 The active party asks the passive party again once it is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

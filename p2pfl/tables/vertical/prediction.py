@@ -12,8 +12,6 @@ as in the training:
 A passive party answers for the rows that its user has chosen, once for each run of this program.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The result of vertical-statistics: how each column of each party is related to the label."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

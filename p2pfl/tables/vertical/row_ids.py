@@ -1,7 +1,5 @@
 """The ids of a party's rows. Its saved state has those of the course, because places change with the file's order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

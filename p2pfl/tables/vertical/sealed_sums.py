@@ -5,8 +5,6 @@ A High Performance Gradient Boosting Tree Framework for Large Scale Vertical Fed
 https://arxiv.org/abs/2110.10927. Derivatives are integers: the first from -2^24 to 2^24, the second from 0 to 2^24.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

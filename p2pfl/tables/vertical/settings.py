@@ -1,7 +1,5 @@
 """The settings that all vertical algorithms share, and notes about the privacy of labels."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field

@@ -7,8 +7,6 @@ Garimella et al.: "Oblivious Key-Value Stores and Amplification for Private Set 
 https://eprint.iacr.org/2021/883.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 

@@ -6,8 +6,6 @@ of the bins, and each column's correlation with the label. It learns no cuts, an
 party that encrypts something else than labels can read single values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -1,7 +1,5 @@
 """The party with the labels in vertical trees: it finds the splits, from encrypted sums or from the bins of others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from abc import abstractmethod

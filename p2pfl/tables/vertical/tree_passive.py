@@ -1,7 +1,5 @@
 """The messages by which vertical trees grow, and the party without labels that answers them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

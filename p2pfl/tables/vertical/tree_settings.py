@@ -1,7 +1,5 @@
 """The settings that boosted trees and forests on the columns of several parties share."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal

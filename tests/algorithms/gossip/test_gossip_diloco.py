@@ -1,7 +1,5 @@
 """DiLoCo on a graph against torch.optim at every node, with the mixing matrix between."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

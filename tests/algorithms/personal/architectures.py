@@ -1,7 +1,5 @@
 """Courses whose three clients have different MLPs, and the steps of plain torch that tests compare them with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

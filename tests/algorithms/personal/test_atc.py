@@ -1,7 +1,5 @@
 """ATC against a loop that follows its description, on four sites with three tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """FedGC against a loop that follows its description."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Decides from pairs of measurements whether the working tree has lost against the release."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The scenarios of `make bench`, and the processes that measure them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Makes the two source trees that are compared: equal copies in a temporary folder, with compiled bytecode."""
 
-from __future__ import annotations
-
 import compileall
 import shutil
 import subprocess

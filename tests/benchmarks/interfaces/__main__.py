@@ -3,8 +3,6 @@
 Each figure is the median of the runs, and so is the ratio. Each run also checks its result.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import pkgutil

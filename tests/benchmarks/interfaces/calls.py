@@ -1,7 +1,5 @@
 """The fixed cost of a call among peers: a masked mean of one number, on virtual time and with folders."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

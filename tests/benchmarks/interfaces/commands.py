@@ -3,8 +3,6 @@
 The baseline is a new Python that imports only the libraries that the work needs, and reads the same files.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The commands that serve or link: each row has the CPU time of all its processes, from their start to their end."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

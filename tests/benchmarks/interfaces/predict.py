@@ -1,7 +1,5 @@
 """`p2pfl predict` of a regression on a million rows, beside polars alone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The peak memory of a ring's largest site, in models, as topology_cost.py measures it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.benchmarks.interfaces.rows import Row

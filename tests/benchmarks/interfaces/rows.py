@@ -1,7 +1,5 @@
 """A row of the benchmark, and the tools that measure one."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

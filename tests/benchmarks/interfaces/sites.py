@@ -3,8 +3,6 @@
 The cost is the CPU time of the command and of all four services, with the children that they start.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`examples/train.py` under `launch` and `simulate`, beside the same rounds of FedAvg in one plain loop."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """The sweep of docs/tutorials/paper.md, beside the same in release 0.10.0. Its target is for two idle cores."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

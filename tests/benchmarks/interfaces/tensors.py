@@ -1,7 +1,5 @@
 """A model of 1,000 small tensors, beside one tensor of the same size: the CPU time of the rounds at all sites."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

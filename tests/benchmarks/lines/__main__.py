@@ -12,8 +12,6 @@ to BBR, so that both run under the same congestion control. The table names the 
 runs without TLS here. On a busy host, start this with `nice -n -10`, since waiting for a CPU would count as delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

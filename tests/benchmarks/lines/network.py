@@ -4,8 +4,6 @@ Each host is a namespace without a name, whose only way out is a TUN device. Thi
 these devices, so TCP is the kernel's own, and no packet can leave. The namespaces end with their processes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

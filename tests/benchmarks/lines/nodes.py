@@ -1,7 +1,5 @@
 """The programs of the sites and of the hub, on real links and in a simulation."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The rows of the table, and the least time that a round of each can take."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.benchmarks.lines.network import Lines

@@ -1,7 +1,5 @@
 """One run of a row: a process for each node, on an emulated network."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

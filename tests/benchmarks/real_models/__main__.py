@@ -30,8 +30,6 @@ The models, with the data of all sites and the optimizer:
 On one thread of a 2 GHz Xeon, a seed of `lstm` takes about a CPU minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

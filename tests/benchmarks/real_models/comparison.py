@@ -1,7 +1,5 @@
 """Trains one workload masked, unmasked and pooled, and says which bounds are missed."""
 
-from __future__ import annotations
-
 import io
 import random
 import tomllib

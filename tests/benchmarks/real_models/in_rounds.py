@@ -5,8 +5,6 @@ with four times the rounds, each a quarter as long, so that a weight is averaged
 `skip` passes `outliers="skip"`. The command exits with 1 if any member sits a round out.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

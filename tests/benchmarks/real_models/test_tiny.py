@@ -1,7 +1,5 @@
 """The five kinds of model in tiny, without downloads: masks change nothing, and peers keep up with pooled training."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

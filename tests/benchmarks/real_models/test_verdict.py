@@ -1,7 +1,5 @@
 """The benchmark's verdict and exit code, from invented scores."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

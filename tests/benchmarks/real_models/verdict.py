@@ -1,7 +1,5 @@
 """Judges masked against unmasked training by a paired test of non-inferiority. The two runs of a seed are a pair."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The five models with their data and optimizers. Everything else is left to `p2pfl init --peers`."""
 
-from __future__ import annotations
-
 import csv
 import importlib.util
 import random

@@ -3,8 +3,6 @@
 Exit code 1: an aim was missed, or a run failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

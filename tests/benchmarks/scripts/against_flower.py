@@ -5,8 +5,6 @@ protect less. The aim is half of the former's CPU time, in less memory. Each eng
 difference gives the cost of a further round.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import tempfile

@@ -4,8 +4,6 @@ Each process has a network namespace, with a token bucket in each direction and 
 lasts from entering the group to the end of the last script. The measured bytes are those of whole Ethernet frames.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a command, and measures it together with all processes that it starts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The CPU time of a simulated week: eight unequal members, 168 rounds of an hour, daily outages and a tiny model."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

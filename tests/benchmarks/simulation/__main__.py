@@ -6,8 +6,6 @@ process of its own, on one core, and all take turns in every repetition. Ratios 
 repetition, figures are medians over repetitions. On a host with other work, compare CPU time only.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import importlib.util

@@ -1,7 +1,5 @@
 """The limit: all clients of a round as one batched product, with a backward pass written by hand for this one model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

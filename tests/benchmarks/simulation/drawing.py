@@ -3,8 +3,6 @@
 So nothing is assumed here of how p2pfl draws clients and their examples, but for one line: the order of batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The baseline: the loop that anyone writes first, and writes well."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """A user's own model, which a course names by its import path."""
 
-from __future__ import annotations
-
 from torch import nn
 
 

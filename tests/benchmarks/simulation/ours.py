@@ -1,7 +1,5 @@
 """p2pfl, as its users run it: a course file, `prepare` and `simulate`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Measures the resources of a process and its children, as Linux reports them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

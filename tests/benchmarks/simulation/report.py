@@ -1,7 +1,5 @@
 """What a scenario has shown: medians, ratios to the hand loop, and whether all have done the same work."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field

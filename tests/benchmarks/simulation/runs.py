@@ -1,7 +1,5 @@
 """Starting a subject in a process of its own, and watching what memory it takes."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import subprocess

@@ -3,8 +3,6 @@
 It prints one line of JSON last. Time counts from when torch is imported, since that costs the same for everybody.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

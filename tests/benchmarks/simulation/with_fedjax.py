@@ -4,8 +4,6 @@ Each client is a data set that lists its batches in the round's order, read once
 written in jax.numpy, and begin with the weights that torch has drawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ Flower names its nodes by random numbers, so the server tells each node of a rou
 read from the disk they keep, as a user's data sets would be kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from pathlib import Path

@@ -4,8 +4,6 @@ Each client that the server draws is given a data set that lists its batches in 
 shuffling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

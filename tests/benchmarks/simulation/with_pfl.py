@@ -3,8 +3,6 @@
 Each user is a data set that lists its batches in the round's order, read once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

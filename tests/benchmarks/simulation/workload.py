@@ -5,8 +5,6 @@ everything written out, for all others. That both are the same work is not assum
 weights show it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path

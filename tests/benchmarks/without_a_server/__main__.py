@@ -31,8 +31,6 @@ one for `gossip-10` and `gossip-1000-signs`, and two for the others. The study h
   returning node must also fetch a whole model, so nodes wait longer.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

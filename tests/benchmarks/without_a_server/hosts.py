@@ -3,8 +3,6 @@
 Proxies give each link 100 ms in each direction, and a third of 10 Mbit/s. Further options change the course.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

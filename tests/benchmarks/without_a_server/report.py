@@ -1,7 +1,5 @@
 """The table and the plot of the study."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Plays one method of the study, and measures its loss, traffic and time."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import tomllib

@@ -1,7 +1,5 @@
 """Every sentence that the doctor has, with what provokes it. That real links provoke it is seen in test_doctor.py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

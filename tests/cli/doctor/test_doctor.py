@@ -1,7 +1,5 @@
 """The doctor and its patients over real sockets of this host: each way in which a link can be ill is provoked."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """How one peer is looked at: on virtual time, with peers that are well, and with peers that are not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """What stands in the way, from what answered. Real links that fail in these ways are in test_doctor.py."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import aiohttp

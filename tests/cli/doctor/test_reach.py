@@ -1,7 +1,5 @@
 """TCP, address by address."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """`p2pfl audit`: what the curious node gets, what the attacks make of it, and the page."""
 
-from __future__ import annotations
-
 import base64
 import io
 import math

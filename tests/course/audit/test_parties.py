@@ -1,7 +1,5 @@
 """`p2pfl audit` on vertical courses: the columns that seat 0 recovers, and the labels that a passive party does."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

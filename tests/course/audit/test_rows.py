@@ -1,7 +1,5 @@
 """`p2pfl audit` on tables: whoever adds recovers planted rows from exact totals, and none from those with noise."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

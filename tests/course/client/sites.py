@@ -1,7 +1,5 @@
 """Runs a course whose clients train with a function, as `p2pfl client --fit` does, in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """A client with its own function fails if its training has diverged, and its run folder keeps the last sound model."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Clients written for Flower, unchanged: their weights, their settings, and a course of three of them."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from asyncio.subprocess import PIPE

@@ -1,7 +1,5 @@
 """Whole Flower apps: the grid, the command `p2pfl flower`, and what a site accepts of a hub."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 tests/script/star_and_ring/test_effects.py does the same for scripts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

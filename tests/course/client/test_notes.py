@@ -1,7 +1,5 @@
 """A client with its own function hears what an ordinary node prints."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sites with real identities in one process, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A host that resumes with other data is told so, and tests on no row that it has trained on."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`--dry-run` prints the terms of a course, and joins nothing."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

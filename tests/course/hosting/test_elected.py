@@ -1,7 +1,5 @@
 """Courses with an elected leader, on hosts with virtual time: what their nodes show, and who comes and goes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How hosts come into a course, on virtual time. With real processes it is in tests/end_to_end/test_end_to_end.py."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

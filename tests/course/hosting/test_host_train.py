@@ -1,7 +1,5 @@
 """Hosts train with settings of their own, as far as the course and their policy allow."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Hosts with folders of images share one scale, and count and protect persons."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Three hosts train a vertical model, and predict with it together."""
 
-from __future__ import annotations
-
 import csv
 import math
 from contextlib import AsyncExitStack

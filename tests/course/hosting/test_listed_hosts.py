@@ -1,7 +1,5 @@
 """Hosts that all have the course file and one list of peers, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

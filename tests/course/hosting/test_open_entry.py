@@ -1,7 +1,5 @@
 """Open courses among peers, on hosts with virtual time: any node admits newcomers, and the author may go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

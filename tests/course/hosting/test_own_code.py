@@ -1,7 +1,5 @@
 """Hubs without a model or data, and own code among ordinary nodes. All run in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Hosts that each have a different file, from their command lines to their reports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Every peer of a course among peers measures the model itself, and shows the run as a peer. On virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

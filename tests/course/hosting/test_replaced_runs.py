@@ -1,7 +1,5 @@
 """Clients whose server begins another run. Whole hosts are in tests/cli/test_mistakes.py."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No value of a cell leaves a site, unless somebody has listed it or enough rows share it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

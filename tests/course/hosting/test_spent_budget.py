@@ -1,7 +1,5 @@
 """A site whose privacy budget ends before a course, or in the middle of it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The sites of a method on tables need no link through their author."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

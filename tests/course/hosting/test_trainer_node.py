@@ -1,7 +1,5 @@
 """A host. What hosts do together is in tests/end_to_end/test_end_to_end.py, with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

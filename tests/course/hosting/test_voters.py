@@ -1,7 +1,5 @@
 """Runs with an elected leader belong to their members: restarts, lost folders and missed ends, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -354,7 +354,6 @@ def test_every_problem_is_told() -> None:
 # -- modules -----------------------------------------------------------------------------------------------------------
 
 COURSE = '''
-from __future__ import annotations
 from typing import TYPE_CHECKING
 from p2pfl import Message, Request
 if TYPE_CHECKING:

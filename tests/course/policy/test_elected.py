@@ -1,7 +1,5 @@
 """A site's policy and its terms, if any peer may become the server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The stranger is linked, and has no seat. All three know the real requests of the sum, with its session and tickets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ The handlers come from the code. Most are classified by the declaration of their
 REFUSALS or CHARGES, which calls them. Nodes here bar no kind of message, so a handler has to refuse by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

@@ -3,8 +3,6 @@
 Real nodes play a course of each engine under each protection. The tests search every packet that a link gets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import math

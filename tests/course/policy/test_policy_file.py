@@ -1,7 +1,5 @@
 """A rule is the same in a file, as an option and as a keyword. One that is not understood is never ignored."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict, fields
 from pathlib import Path

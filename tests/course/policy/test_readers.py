@@ -1,7 +1,5 @@
 """The answer to "Who can read one update" promises no more than the table in docs/explanation/privacy.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

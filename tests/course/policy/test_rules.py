@@ -1,7 +1,5 @@
 """Each rule of a policy, against the courses that break it and some that keep it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ The questions of a run are asked again without a planted row, and with other val
 two, shows the row if it vanishes without the row and changes with its values. Results must have no trace of an outlier.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """A long round shows how far its trainings are, and a short one does not."""
 
-from __future__ import annotations
-
 import logging
 import re
 from itertools import count

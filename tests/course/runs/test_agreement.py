@@ -1,7 +1,5 @@
 """The agreement of a run's hosts survives a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl.course.runs.agreement import Agreement

@@ -1,7 +1,5 @@
 """Fetched jobs in `report`, `view` and `export`: their labels, what has made them, and their warnings."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Results of methods on tables as people see them: the places of marks, hostile content, and the plain display."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """`statistics` from the command line, on hosts, and in the terminal, the report and the status."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Runs, read from what they have left."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

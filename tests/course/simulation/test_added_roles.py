@@ -1,7 +1,5 @@
 """`p2pfl.simulate(roles=...)`: roles of the program beside those of the course."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """`p2pfl.simulate` in programs, coroutines and notebooks."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

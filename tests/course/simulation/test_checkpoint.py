@@ -1,7 +1,5 @@
 """A run that was cut off and resumed has the bytes of one that was not."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory

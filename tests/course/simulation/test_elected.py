@@ -1,7 +1,5 @@
 """Simulations of courses with an elected leader, in which seats go offline for good, or are replaced."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 from pathlib import Path

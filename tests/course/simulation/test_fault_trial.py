@@ -1,7 +1,5 @@
 """One run of a course under faults: as small as can be, reproducible, and resumed as a host would."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

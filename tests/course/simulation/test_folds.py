@@ -1,7 +1,5 @@
 """`p2pfl simulate --folds` and `--leave-site-out`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The runs of a sweep get the same sites, rows and first weights, and have a metric in common."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

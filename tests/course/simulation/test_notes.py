@@ -1,7 +1,5 @@
 """A program hears what the command line prints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The metrics of a course are those that plain torch measures for the delivered models, on all sites' test rows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

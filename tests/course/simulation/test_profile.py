@@ -1,7 +1,5 @@
 """`p2pfl simulate --profile`: who is charged, that nothing is lost, and that the process is left as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import pkgutil
 import signal

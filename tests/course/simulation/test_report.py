@@ -1,7 +1,5 @@
 """The figures of a report."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.course.build import prepare

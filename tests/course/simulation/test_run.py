@@ -1,7 +1,5 @@
 """Courses in one process, on virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

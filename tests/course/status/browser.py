@@ -1,7 +1,5 @@
 """Headless Chromium, and a port that serves it the live page with a status that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The folders of four members with two runs, one of which a site has spoilt in round 4."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

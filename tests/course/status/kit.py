@@ -1,7 +1,5 @@
 """Simulates a course with a status board on each node, as hosts have one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

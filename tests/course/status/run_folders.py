@@ -1,7 +1,5 @@
 """Generated run folders with values that are easy to check."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

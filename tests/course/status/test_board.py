@@ -1,7 +1,5 @@
 """The values that nodes report, in simulated courses and over relayed links."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The sentence, the clients and the table of a comparison."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

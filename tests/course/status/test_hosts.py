@@ -1,7 +1,5 @@
 """The status of real processes, through `p2pfl status`, the routes and the shipped alerts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

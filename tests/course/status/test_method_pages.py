@@ -1,7 +1,5 @@
 """The report and the live page of a sweep, in a browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder of a sweep is compared by its methods: in the terminal, in the report, and on the live page."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

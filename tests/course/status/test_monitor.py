@@ -1,7 +1,5 @@
 """The pages of a node: when it is well and when not, on its own port and on another."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The live page in Chromium, behind the real routes."""
 
-from __future__ import annotations
-
 import math
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Progress of a course, from its events."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.host.monitoring.progress import CourseProgress

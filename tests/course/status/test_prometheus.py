@@ -1,7 +1,5 @@
 """Metrics of nodes on virtual time, as Prometheus' own parser reads them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

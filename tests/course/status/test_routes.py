@@ -1,7 +1,5 @@
 """Access to the live page and its events, and `p2pfl status` as their reader."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

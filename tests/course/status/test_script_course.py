@@ -1,7 +1,5 @@
 """The report and the status of a script that has run as a course on hosts."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from html import unescape

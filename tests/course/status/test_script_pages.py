@@ -1,7 +1,5 @@
 """A script's run looks the same among peers, on a star and on a ring: in Chromium, the terminal and the report."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

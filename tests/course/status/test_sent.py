@@ -1,7 +1,5 @@
 """The summary of what has left a host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """`p2pfl simulate --live`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 

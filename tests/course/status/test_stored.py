@@ -1,7 +1,5 @@
 """The status of run folders, and the mistakes that `p2pfl view` reports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

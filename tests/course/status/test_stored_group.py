@@ -1,7 +1,5 @@
 """The commands for results, on the folder of a group's member."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

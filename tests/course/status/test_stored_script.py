@@ -1,7 +1,5 @@
 """The commands for results, on the folders of simulated and launched scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

@@ -1,7 +1,5 @@
 """Charts, as the XML that they are."""
 
-from __future__ import annotations
-
 import doctest
 import math
 from xml.etree import ElementTree

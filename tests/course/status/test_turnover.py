@@ -1,7 +1,5 @@
 """The status of an open course."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

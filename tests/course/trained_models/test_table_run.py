@@ -1,7 +1,5 @@
 """The models of methods on tables in `predict`, `evaluate`, `export`, `load_run` and the verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

@@ -1,7 +1,5 @@
 """A trained model takes its tokenizer's batches. The oracle is plain transformers, with each text alone."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guides of `gp`, `forest` and `bohb`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from statistics import median

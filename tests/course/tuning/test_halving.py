@@ -1,7 +1,5 @@
 """Successive halving and Hyperband by their papers' formulas, and who goes on."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

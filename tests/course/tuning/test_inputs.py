@@ -1,7 +1,5 @@
 """A search resumes only with the data and the code that it began with."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Searches on hosts: what a site accepts, and whole searches between processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

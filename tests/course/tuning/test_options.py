@@ -1,7 +1,5 @@
 """`--over`: what is read of it, and the configurations that come of it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What a search remembers, and how it judges a trial."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A search from its first step to the course file of the best."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Spaces: where a share of a range lies, and what is drawn."""
 
-from __future__ import annotations
-
 import math
 from itertools import islice
 

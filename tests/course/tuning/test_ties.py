@@ -1,7 +1,5 @@
 """A search says so if accuracy cannot tell its trials apart, and names options that can."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

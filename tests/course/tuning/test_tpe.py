@@ -1,7 +1,5 @@
 """Proposals by Optuna's estimator."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 

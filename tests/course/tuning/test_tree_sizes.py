@@ -1,7 +1,5 @@
 """Trees are as small as the rows allow, and no smaller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Trials in their folders and processes: where they stop, and how they go on."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The verdict of a simulation, in the terminal, in the report and in the data of the page."""
 
-from __future__ import annotations
-
 import doctest
 import logging
 from dataclasses import replace

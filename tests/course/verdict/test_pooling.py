@@ -1,7 +1,5 @@
 """Hosts pool their held-out metrics by one sum, and never wait long for it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A run that has diverged fails and keeps its last sound model. A healthy run is left alone."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A verdict's count and guessing are those of the rows that were tested, and the last lines say what they show."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

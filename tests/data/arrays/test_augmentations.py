@@ -1,7 +1,5 @@
 """Each augmentation does what its name says, with a draw of its own for each example."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Examples with several fields or uneven lengths, in each form in which users have them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Data sets of Hugging Face's library, by a replacement for the parts in use, and by the library if it is installed."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Mapping

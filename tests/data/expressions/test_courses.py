@@ -1,7 +1,5 @@
 """Courses with data.where, data.derive and data.use, against files that were edited with pandas."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import product

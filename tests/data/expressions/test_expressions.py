@@ -1,7 +1,5 @@
 """Expressions and formulas, against R and on random texts."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Small graphs whose classes can be learned, and courses on them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Examples that are nodes of a graph: propagation against its closed form, and the data exchanged between clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import networkx

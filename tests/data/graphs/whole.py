@@ -1,7 +1,5 @@
 """Small tables of molecules, and folders of graphs."""
 
-from __future__ import annotations
-
 import random
 import warnings
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The parts of rows that a run has used before."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path

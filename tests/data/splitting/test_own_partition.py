@@ -1,7 +1,5 @@
 """Partitions by a function of the user, and the mistakes in them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tables saved by people and spreadsheets. Each gives the same numbers, or an error with its cause."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Dates in the many ways in which people write them give the same feature."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, date, datetime, timedelta, timezone
 from pathlib import Path

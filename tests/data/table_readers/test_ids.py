@@ -1,7 +1,5 @@
 """Ids, and those of persons, are told by the name and the cells of a column."""
 
-from __future__ import annotations
-
 import polars as pl
 import pytest
 

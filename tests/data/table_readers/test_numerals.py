@@ -1,7 +1,5 @@
 """Numbers in the many ways in which people write them, and other cells between them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The values that a course with noise lists do not depend on what a few persons have."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

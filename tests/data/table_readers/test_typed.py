@@ -1,7 +1,5 @@
 """Files that store types: their numbers are never guessed, and no type gives a traceback."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import math

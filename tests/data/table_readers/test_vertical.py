@@ -1,7 +1,5 @@
 """The columns of each party, in a dealt table and in separate files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

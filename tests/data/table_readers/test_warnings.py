@@ -1,7 +1,5 @@
 """Notes on columns that may have been read wrongly, and none on other columns."""
 
-from __future__ import annotations
-
 import numpy as np
 import polars as pl
 import pytest

@@ -1,7 +1,5 @@
 """Chats reach the model as its template renders them, and all that does not is named."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Instructions with answers: the forms in which people save them, and their rows of tokens."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

@@ -4,8 +4,6 @@ A member must be in every step, unless it has no weight, its policy forbids the 
 begins with a fault of that member, or when it exceeds its time limit. It ends when the member has re-entered a round.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Draws the settings of a trial: the group, its script, and the time that each member takes."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Notes what happens in a trial. The checks read it afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The script that each member runs, with the checks that it can make on a result at once."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Runs one seed: starts the members, inflicts faults, demands progress, and has the record checked."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

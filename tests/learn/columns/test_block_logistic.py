@@ -1,7 +1,5 @@
 """Blocks that step separately reach scikit-learn's coefficients, and the objective never rises."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Boosted trees: bins, and the trees as a module."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from hypothesis import given

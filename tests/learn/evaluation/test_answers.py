@@ -1,7 +1,5 @@
 """The metrics of language models, against other implementations and in a whole course."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

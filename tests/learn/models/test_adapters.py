@@ -1,7 +1,5 @@
 """Each method of tuning, with each form of the frozen weights."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

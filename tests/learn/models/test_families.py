@@ -1,7 +1,5 @@
 """Families of pretrained models that differ from Llama and BERT, as tiny random models."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """No file of a pretrained model, and no library, gets code from the hub. A recorder stands in for the download."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

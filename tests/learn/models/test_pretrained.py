@@ -1,7 +1,5 @@
 """Adapters of pretrained models: with models made here, and one that is downloaded."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

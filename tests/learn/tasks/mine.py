@@ -1,7 +1,5 @@
 """A user's file: data, models, losses and a task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

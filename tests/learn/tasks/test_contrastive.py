@@ -1,7 +1,5 @@
 """The contrastive task against a loop that follows the paper, and the probe against scikit-learn."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

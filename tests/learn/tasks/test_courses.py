@@ -1,7 +1,5 @@
 """Courses on examples of any shape, from a user's file."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

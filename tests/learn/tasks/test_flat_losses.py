@@ -1,7 +1,5 @@
 """No loss on a device takes the kernel for (examples, classes, places), which overflows on real ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Losses and metrics of evaluations, against torch and scikit-learn on all examples at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Predictions for each pixel or token, and for dicts without a label, agree with the loaded module."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

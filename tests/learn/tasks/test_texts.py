@@ -1,7 +1,5 @@
 """Spans, sequences and hidden words, and the model that does all three."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An algorithm that calculates with the length of the steps checks and counts those of a `train.function`."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Class weights under DP-SGD: against torch's weighted mean, and under clipping."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Hooks on the user's optimizer give the same steps as a loss with the correction in it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

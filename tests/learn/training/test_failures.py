@@ -1,7 +1,5 @@
 """A backend or a device that fails is reported, and the failed attempt keeps no memory."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Training many small models of any kind at once gives the same as one by one, up to rounding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Training that continues with the optimizer's state, against torch's optimizer without a break."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from types import SimpleNamespace

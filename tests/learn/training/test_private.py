@@ -1,7 +1,5 @@
 """DP-SGD: clipped sums against Opacus and against single backward passes, the batches, and the noise."""
 
-from __future__ import annotations
-
 import copy
 import math
 import warnings

@@ -1,7 +1,5 @@
 """Trainings that were cut off, and continue from their checkpoint with the same bytes as without it."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

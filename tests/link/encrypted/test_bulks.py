@@ -1,7 +1,5 @@
 """Bulk records: they arrive whole or not at all, keep to the limits, and give way on a slow link."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Handshakes over sockets of messages: who may be at the other end, what garbage does, and how long it may take."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

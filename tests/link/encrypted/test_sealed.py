@@ -1,7 +1,5 @@
 """Links over any socket of messages: truncation and replay at every record, ends of all kinds, faults of receivers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

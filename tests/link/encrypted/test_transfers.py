@@ -1,7 +1,5 @@
 """What was under way goes on upon the next link: any cuts at any byte, at both ends, with exact memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs on a seeded MemoryNetwork, with every packet recorded. As a script, it prints their digests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Arrivals: each at its time, those of one time in order, and an error in one does not hold up the others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """In-process links: the conformance kit, then what only they do: delays, cuts, partitions, contexts, determinism."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

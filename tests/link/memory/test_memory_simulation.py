@@ -1,7 +1,5 @@
 """A MemoryNetwork as its users meet it: conditions of links, faults by name, slow transfers, and runs that repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Token buckets and half-open counts, on a clock of our own."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 Not every kernel has BBR, and in some it is the default. So these tests ask for Reno, which is always allowed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """The address of this host is one that it can listen on, and not that of a container's bridge."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The user of a connection is the one who has its socket open."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node dials only some addresses that peers name. Nothing here connects to anything but a port of this host."""
 
-from __future__ import annotations
-
 import asyncio
 import doctest
 import errno

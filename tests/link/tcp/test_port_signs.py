@@ -1,7 +1,5 @@
 """A sign shows the address and port of a node, and only while it listens."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The door for ASGI applications, with a server of its own that keeps to the specification, and no sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

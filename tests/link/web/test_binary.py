@@ -1,7 +1,5 @@
 """Binary messages around aiohttp: however bytes come, whole messages are cut out, and aiohttp gets all else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

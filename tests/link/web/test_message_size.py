@@ -1,7 +1,5 @@
 """Large tensors pass a WebSocket proxy that limits messages to 1 MiB."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Pages beside links on one port, and on a port of their own: who may read them, and who sees that there are any."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Links through the proxy of HTTPS_PROXY, and messages about reverse proxies. All of them run on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

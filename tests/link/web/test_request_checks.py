@@ -1,7 +1,5 @@
 """Who may knock, judged by the headers of a request, the address that it came from, and trust."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Links that an aiohttp server carries, as it shuts down."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """TLS settings: what is asked of the other end, and what is told to a user whose files are wrong."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

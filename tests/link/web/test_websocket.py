@@ -1,7 +1,5 @@
 """WebSocket links over real sockets of this host: the conformance kit, every limit, and what hostile ends do."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Removals and personal invitations among nodes with simulated signatures, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Signed records, and grants of seats: nobody speaks for another node, or takes a seat that it was not given."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`Node(network_key=, folder=, allow=)`, on sockets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The lag of a loop that stalls when told to: virtual time, so every figure is exact."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

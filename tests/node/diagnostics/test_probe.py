@@ -1,7 +1,5 @@
 """What a node tells a doctor, and what it does not; measurements against lines whose speed is known."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Handlers that send do not hold each other up, and what waits all the same is told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

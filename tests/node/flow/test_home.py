@@ -1,7 +1,5 @@
 """Handlers run in contexts of their own, and a node is used in the event loop in which it lives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar

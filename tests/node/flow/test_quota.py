@@ -1,7 +1,5 @@
 """Lines about a peer: never more than ten in a second, and none is lost without being counted."""
 
-from __future__ import annotations
-
 import itertools
 import re
 

@@ -1,7 +1,5 @@
 """Streamed replies: parts in order, back-pressure, and each way in which a stream can end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Senders go in order, as many as there is room for, whatever happens to those before them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

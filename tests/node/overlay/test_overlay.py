@@ -1,7 +1,5 @@
 """Overlays without any training, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A long request reaches all members intact, whatever those do that should pass it on."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace

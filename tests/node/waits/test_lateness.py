@@ -1,7 +1,5 @@
 """A stall is forgotten, and rare work that comes again is not."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The time that a peer gets, by recent rounds and by its record. Whole runs: test_progress.py of groups and courses."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

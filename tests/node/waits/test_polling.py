@@ -1,7 +1,5 @@
 """Idle links and polls rest on virtual time, and find faults as soon as if they had not."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

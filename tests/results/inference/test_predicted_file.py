@@ -1,7 +1,5 @@
 """The file of `p2pfl predict` is the one that Python's own rounding and its csv module write, cell by cell."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """The report on one run says what a board asks, and its numbers are those of the rows."""
 
-from __future__ import annotations
-
 import re
 from html import unescape
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A prepared course in a simulated world, with the events and the final models of all seats."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The bytes and the virtual time of a round among peers, beside those of a star; see benchmarks/among_peers.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.sums.sliced import slicer

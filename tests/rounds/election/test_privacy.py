@@ -1,7 +1,5 @@
 """The things that peers of an elected course learn, and those that a cheating leader can and cannot get."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Courses in which one node hangs, crawls, or comes and goes. They run on virtual time, with the default settings."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The end of a run: peers stop early and keep their best models, and rounds without others are reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

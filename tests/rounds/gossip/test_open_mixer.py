@@ -1,7 +1,5 @@
 """Open courses among peers, in simulations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """Gives the seats of a simulated world the rule on absences, which only hosts have otherwise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from random import Random
 

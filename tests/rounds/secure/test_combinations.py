@@ -1,7 +1,5 @@
 """With masked sums, a course gives the result of its plain counterpart, and no client sends anything unmasked."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

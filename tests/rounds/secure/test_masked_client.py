@@ -1,7 +1,5 @@
 """A client that is asked by a server what it must not tell, twice, or after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

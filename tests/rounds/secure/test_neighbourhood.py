@@ -1,7 +1,5 @@
 """Gossip by sums: what nodes learn is what plain gossip teaches them, and nobody gets to see a model."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

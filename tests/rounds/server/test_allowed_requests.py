@@ -1,7 +1,5 @@
 """A client answers only the requests that its course has."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A client keeps its personal model of the best round over a restart."""
 
-from __future__ import annotations
-
 from random import Random
 
 import torch

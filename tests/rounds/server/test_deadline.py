@@ -1,7 +1,5 @@
 """An adaptive deadline finds the time that rounds need, and loses no round on the way."""
 
-from __future__ import annotations
-
 import asyncio
 import doctest
 from unittest.mock import patch

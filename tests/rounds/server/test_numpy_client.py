@@ -1,7 +1,5 @@
 """Clients that train over numpy arrays: what they are given, what they may give, and that nobody can tell."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Reading stored paces. Whole runs: tests/rounds/election/test_progress.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.journal.disk import Folder

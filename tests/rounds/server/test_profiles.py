@@ -1,7 +1,5 @@
 """Clients tell their sizes and speeds if the course asks, and samplers use them from the first round on."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

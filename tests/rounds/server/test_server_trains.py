@@ -1,7 +1,5 @@
 """With course.server_trains, seat 0 is the server and a client."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What is owed, by itself. What clients make of it is in test_outbox.py and test_arrays.py."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

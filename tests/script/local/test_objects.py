@@ -1,7 +1,5 @@
 """The objects in `local` return from a file as they were."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random

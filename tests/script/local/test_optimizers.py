@@ -1,7 +1,5 @@
 """A script that is restarted or continued has its optimizers and schedules, without `local=`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

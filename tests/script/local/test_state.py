@@ -1,7 +1,5 @@
 """`rounds(..., local=...)` through restarts, damage, and full or slow disks."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

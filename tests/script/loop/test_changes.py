@@ -1,7 +1,5 @@
 """No change of a model is dropped in silence: each works, or gets one message with a cure that works."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Torch modules in a group, as people have them: wrapped, in half precision, and on a device."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

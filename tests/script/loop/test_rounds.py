@@ -1,7 +1,5 @@
 """`group.rounds`: its mathematics, the members that return, and its ends."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import subprocess

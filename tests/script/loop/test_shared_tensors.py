@@ -1,7 +1,5 @@
 """A loop sends only what learns, says what that is, and watches variances."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

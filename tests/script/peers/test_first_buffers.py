@@ -1,7 +1,5 @@
 """The first weights of a loop show no member's buffers in silence."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

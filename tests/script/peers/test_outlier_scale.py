@@ -1,7 +1,5 @@
 """A restart does not change who is an outlier."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -3,8 +3,6 @@
 Each function is a part of a program that all ranks run, and asserts what this rank must see.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import itertools
 import logging.handlers

@@ -1,7 +1,5 @@
 """A site with several ranks is one member."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

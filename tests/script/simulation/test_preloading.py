@@ -1,7 +1,5 @@
 """The server of a simulation imports what each forked member would otherwise import again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

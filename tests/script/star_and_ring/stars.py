@@ -1,7 +1,5 @@
 """Sites of a star on real sockets, of which the first is the server too."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

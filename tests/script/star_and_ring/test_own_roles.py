@@ -1,7 +1,5 @@
 """Roles of the program in a simulation and on hosts, and what the guard of a host lets them send."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

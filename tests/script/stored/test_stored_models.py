@@ -1,7 +1,5 @@
 """`p2pfl export` and `load_run` give the global model of a group's folder."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

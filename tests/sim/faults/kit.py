@@ -1,7 +1,5 @@
 """A trial and a limit that make tests of planted bugs cheap."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import pytest

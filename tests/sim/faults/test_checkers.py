@@ -1,7 +1,5 @@
 """Every checker is silent where all is well, and speaks where a role has a bug: each test plants one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

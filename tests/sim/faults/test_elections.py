@@ -1,7 +1,5 @@
 """Courses with an elected leader under random faults, and bugs that are planted for their checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 `p2pfl fuzz` with the same course, topology and seed shows what happened in a run that fails here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import cache

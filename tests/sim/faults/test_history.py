@@ -1,7 +1,5 @@
 """What a history records, and how it reads."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

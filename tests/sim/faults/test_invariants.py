@@ -1,7 +1,5 @@
 """Each algorithm declares its invariants, and keeps them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

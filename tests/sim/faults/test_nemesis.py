@@ -1,7 +1,5 @@
 """Schedules of faults: drawn from a seed, each fault does what it says and undoes it, and few are left by shrinking."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

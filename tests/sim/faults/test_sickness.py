@@ -1,7 +1,5 @@
 """Sick hosts under `p2pfl fuzz`, and bugs that are planted for the checkers I17 to I20."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

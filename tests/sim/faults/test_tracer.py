@@ -1,7 +1,5 @@
 """Traced training: what each seat has learned in each round can be read off any mean of models."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

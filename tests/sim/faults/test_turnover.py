@@ -1,7 +1,5 @@
 """Open courses under random faults, among them nodes that join, leave and are removed."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.cli.fuzz import fuzz_command, try_seed

@@ -1,7 +1,5 @@
 """A question chooses its sites, a site stands aside, and the sites whose totals could show consent."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

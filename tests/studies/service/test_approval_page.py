@@ -1,7 +1,5 @@
 """The approval page of real services in Chromium, and whom it answers."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import json

@@ -1,7 +1,5 @@
 """The socket of a service lies in its folder, however long the path of that is."""
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from pathlib import Path

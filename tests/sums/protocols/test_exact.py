@@ -1,7 +1,5 @@
 """The numbers of exact sums against Python's own integers and fractions, and their masks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from fractions import Fraction
 

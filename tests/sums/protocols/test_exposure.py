@@ -1,7 +1,5 @@
 """Exposure of nodes by sums: cases by hand, complete graphs, rings, and a reference with exact fractions."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Lists, signatures and stages of masked sums without dropouts."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A total of weighted ratios depends only on the pooled count, and other numbers keep their precision."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

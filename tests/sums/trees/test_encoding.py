@@ -1,7 +1,5 @@
 """Sums of encoded trees, against fractions and Python's integers."""
 
-from __future__ import annotations
-
 import tracemalloc
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Trees become flat bytes, and come back as they were."""
 
-from __future__ import annotations
-
 from collections import Counter, namedtuple
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """The precision of a masked mean: no bias, a bounded error, and the entries that stay exact."""
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """A tree of float32 is checked as one array. A bad number in any leaf is still refused by that leaf's name."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

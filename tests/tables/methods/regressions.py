@@ -1,7 +1,5 @@
 """Tables and courses for the tests of `glm`, `cox` and `kaplan-meier`."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path

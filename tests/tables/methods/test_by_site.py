@@ -1,7 +1,5 @@
 """Estimates by site against R's fits, and their meta-analysis against metafor."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pandas as pd

@@ -1,7 +1,5 @@
 """Sites that write the same thing differently are refused, and all that their agreement changes is recorded."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """`cox` against statsmodels, and the rows that its totals show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Bins, quantiles and grids of time lose nothing to a long tail, or to far values."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

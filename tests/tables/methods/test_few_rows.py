@@ -1,7 +1,5 @@
 """No result tells of fewer than `min_rows` rows or persons, and a strict site's regression adds no rare cell."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 

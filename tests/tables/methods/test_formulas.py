@@ -1,7 +1,5 @@
 """course.formula against R, and against the policy of a site."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A user's method on tables as two functions, in simulation and on hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`glm` against statsmodels, and its answers to tables that have no estimates."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from functools import cache

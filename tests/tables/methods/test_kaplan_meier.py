@@ -1,7 +1,5 @@
 """`kaplan-meier` against statsmodels and scipy, and what its result hides."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """`kmeans` against scikit-learn, and what it hides."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pandas as pd

@@ -1,7 +1,5 @@
 """Splines whose knots come from the rows of all sites."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

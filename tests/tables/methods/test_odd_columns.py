@@ -1,7 +1,5 @@
 """Every method gives a result that can be shown, or a clear refusal, for columns that are empty or constant in part."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 
 import msgspec

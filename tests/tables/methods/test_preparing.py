@@ -1,7 +1,5 @@
 """The columns that sites agree on before a method learns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -1,7 +1,5 @@
 """`glm`, `cox` and `kaplan-meier` give the same bytes on hosts, among peers, after a crash and on another CPU."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`statistics` against pandas, and what its result hides."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

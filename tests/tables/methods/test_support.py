@@ -1,7 +1,5 @@
 """Weights, strata, late entry and the covariance: their values without R, and their limits."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pandas as pd

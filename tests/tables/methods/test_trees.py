@@ -1,7 +1,5 @@
 """`boost` and `forest` against XGBoost, the same bits however they run, their traffic, and what an adder learns."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The tails of distributions against scipy."""
 
-from __future__ import annotations
-
 import pytest
 from scipy import stats
 

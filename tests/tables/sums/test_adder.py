@@ -1,7 +1,5 @@
 """Adders and contributors on bare nodes, without seats."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

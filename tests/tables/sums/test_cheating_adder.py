@@ -1,7 +1,5 @@
 """An adder with changed code tries to read the sums of one site, from the real roles of the others."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Methods on tables in simulated worlds: with a server and among peers, with crashes, and what an adder learns."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field, replace
 from functools import cache

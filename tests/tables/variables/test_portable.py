@@ -1,7 +1,5 @@
 """Portable arithmetic against numpy."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl.tables.variables.portable import gram, portable_exp, portable_log, swept

@@ -1,7 +1,5 @@
 """Sums of squares and of products against Python's fractions."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A reader who knows all that is published cannot tell a small count."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.optimize import LinearConstraint, milp

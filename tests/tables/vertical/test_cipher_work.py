@@ -1,7 +1,5 @@
 """Encryption takes virtual time, is prepared while a party waits, and changes no model."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Scores do not give away columns with few values, or a single column, and the model still gains from them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Columns that single out rows are found and named, and ordinary ones are not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Labels are flipped as often as epsilon says, and alike each time."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Ids are compared in a plain form, and reports say how many rows match."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.tables.vertical.matching import RowsMatched, plain_form

@@ -1,7 +1,5 @@
 """Parties find the rows that they have in common, go on without who is lost, and take it back."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """With data.person, a vertical course counts persons for min_rows, and holds out whole persons."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parties predict together what one party with all columns would."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Parties that restart with another export of their tables know their rows by their ids."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

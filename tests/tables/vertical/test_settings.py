@@ -1,7 +1,5 @@
 """What can be set is checked, and said in plain words before a run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

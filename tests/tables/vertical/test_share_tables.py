@@ -1,7 +1,5 @@
 """Tables of shares give what was written into them, and look random."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 

@@ -5,8 +5,6 @@ Each message has its weights and settings under all names that Flower has used: 
 messages, `fitins` and `evaluateins` for a NumPyClient.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A site always runs the app in its own folder. The course only tells which app that must be, and how it is configured.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Mapping

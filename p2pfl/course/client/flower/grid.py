@@ -3,8 +3,6 @@
 Records travel as Flower's protocol buffers. Ids of nodes, runs and messages are set by the receiver, never by a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """The hub and the sites of a Flower app, as processes on hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Reads the project of a Flower app: its pyproject.toml, and settings from the command line."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -4,8 +4,6 @@ The content of a message is opaque here. A client saves its state and its reply 
 lost or the client restarts, the server asks again, and the app does not see that message a second time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

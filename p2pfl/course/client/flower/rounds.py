@@ -1,7 +1,5 @@
 """Finds rounds and metrics in the messages of a Flower app, for the status and metrics.jsonl."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs a whole Flower app in one process, with the roles of hosts over links in memory."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Gets the description of the data from the first seat that trains to a hub that has no data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

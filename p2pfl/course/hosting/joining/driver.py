@@ -1,7 +1,5 @@
 """Takes a site through the steps of joining. It asks peers and the disk; a `JoiningSite` adds what differs by site."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Gets the first model to sites that train with their own code, and from such a site to a hub that has none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The buffers of a client whose model begins a course. They leave without a mask, before other sites can compare."""
 
-from __future__ import annotations
-
 from p2pfl.course.hosting.joining.policy_check import PolicyCheck
 from p2pfl.errors import PolicyError, require
 from p2pfl.learn.arrays import ArrayLayout

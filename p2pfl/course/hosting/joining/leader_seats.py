@@ -3,8 +3,6 @@
 The newcomer gets its seat at once, because a round may be waiting for it. The next certificate records the seat.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """The seats that follow from one list of peers: its first host has seat 0, the next seat 1, and so on."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

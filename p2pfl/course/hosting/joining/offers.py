@@ -1,7 +1,5 @@
 """Offers a course to other nodes, and gets one from them. Any node may pass a course on, but none can change it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Holds a course against the policy of this site, and tells the hub of a refusal."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence

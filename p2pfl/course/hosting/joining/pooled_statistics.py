@@ -1,7 +1,5 @@
 """Sites prepare their data together: each offers its data, adds to one sum if they need it, and awaits the course."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import suppress

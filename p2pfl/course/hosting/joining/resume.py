@@ -1,7 +1,5 @@
 """Finds and resumes the unfinished run of a host, or begins a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Gives seats to nodes. In open gossip nobody does, and each node claims its own."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

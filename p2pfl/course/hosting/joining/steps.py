@@ -4,8 +4,6 @@ Each step is a frozen value, and only its methods make the next one. They do no 
 and passes their answers in. Only `Accepted` can write the request for a seat, so a refused course never gets one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Keeps the addresses of a course's other nodes in the mark of its run folder; see host/known_addresses.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager

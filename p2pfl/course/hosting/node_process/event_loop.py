@@ -1,7 +1,5 @@
 """Runs the event loop of a node's process, so that a request to stop works before, in and after it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Gives each node of a folder the identity that it had before, in whatever order the nodes start."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Iterator

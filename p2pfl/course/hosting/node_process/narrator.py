@@ -1,7 +1,5 @@
 """Tells people what happens at a node: a few calm lines by default, more in log.txt, and every event with -v."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ A hub that `p2pfl host` starts has its identity, its network key and its invitat
 joins keeps the invitation there, so that it needs no other files to join again.
 """
 
-from __future__ import annotations
-
 import shlex
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Opens the port at which newcomers and neighbours reach a node of an open course, and tells how they join."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from contextlib import suppress

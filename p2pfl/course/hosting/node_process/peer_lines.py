@@ -1,7 +1,5 @@
 """The lines of a course among peers: one for each round, and one whenever something about the peers changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

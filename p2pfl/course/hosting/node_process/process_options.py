@@ -1,7 +1,5 @@
 """The options of a node on a host. They load no web server, so that --help is quick."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal

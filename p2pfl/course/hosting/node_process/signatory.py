@@ -1,7 +1,5 @@
 """Signs invitations and removals in the name of this folder's node, whether it runs or not."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Connects a host's AccessGuard to its folder and its allow file, and holds a course to the host's invitation."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

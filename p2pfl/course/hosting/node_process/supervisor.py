@@ -1,7 +1,5 @@
 """Starts a killed node again, as a fork of a process that has loaded torch already: the option --restarts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Answers for a host's elected runs from their folders, whatever run the host is in now."""
 
-from __future__ import annotations
-
 import asyncio
 
 from p2pfl.consensus.archive import Archive, EndedRun, committed_in

@@ -1,7 +1,5 @@
 """Makes a starting host reachable for the members that have missed the end of one of its elected runs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

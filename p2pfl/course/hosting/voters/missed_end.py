@@ -1,7 +1,5 @@
 """Fetches the result of a voter's run from a member that has finished it, and has been started again since."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Finds the elected runs among a host's folders, and reads what a voter has stored about the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The work of a voter's host beside the rounds: it regains a lost vote, fetches a missed end, and stores the seats."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

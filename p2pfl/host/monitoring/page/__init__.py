@@ -4,8 +4,6 @@ The page has no data in it, and gets all of them from the routes in `status.py`.
 `_SCRIPTS` and share one scope.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from functools import cache
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The halves of algorithms whose clients never send their models, so that each may have another architecture."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

@@ -17,8 +17,6 @@ Extensions of Modern Error Feedback", 2021, https://arxiv.org/abs/2110.03294. Wi
 client's share of all examples takes the place of 1/N. summed_state.py keeps h right when the clients change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType

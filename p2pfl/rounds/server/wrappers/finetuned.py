@@ -11,8 +11,6 @@ With `course.finetune_reset`, some tensors are drawn anew by `Model.redrawn`, an
 evaluation draws the same tensors and the same batches.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import replace

@@ -22,8 +22,6 @@ is not accounted for. With `mechanism = "tree"`, the noise is that of learn/nois
 new tree, since the noise is never stored.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The server's optimizer: it takes the algorithm's step as a gradient. algorithms/server/fedopt.py cites the papers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Partial sharing: a part of the model stays at each client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Without it, the sum would keep the error of the first estimates of all clients' 
 wrong model. Momentum and other state must stay as they are, so a trial on spare halves finds what is such a sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any

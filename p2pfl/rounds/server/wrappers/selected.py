@@ -9,8 +9,6 @@ server's model alone, it would make the same correction in each round until an e
 would overshoot. For the same reason, the server's momentum moves an entry only in its turn.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

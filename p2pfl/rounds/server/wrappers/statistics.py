@@ -1,7 +1,5 @@
 """Applies the rule for running statistics to the strategy of a server; see rounds/running_statistics.py."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ D. Su and others: "Differentially Private k-Means Clustering", CODASPY 2016, htt
 DPLloyd. Deviation: a row adds its distance from its centre, which is shorter than the row, and so needs less noise.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 

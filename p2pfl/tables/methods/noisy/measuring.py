@@ -3,8 +3,6 @@
 The first sum is a histogram of the scores, or of the errors. It settles the bins or the bound of the second.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from typing import Annotated

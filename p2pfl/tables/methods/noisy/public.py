@@ -1,7 +1,5 @@
 """The columns of a course with noise. The course lists them all, so no site tells a name, a kind or a value."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -6,8 +6,6 @@ cut. Neither moves the true coefficients of a right model, and both fade as the 
 formula, with the noise. Deviation: after each step the terms are whitened, so that the next noise costs all alike.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass

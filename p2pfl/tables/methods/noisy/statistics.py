@@ -3,8 +3,6 @@
 There are no correlations: their many sums would take most of the budget.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 

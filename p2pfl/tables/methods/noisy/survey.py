@@ -3,8 +3,6 @@
 Scales and bins follow from these histograms alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass

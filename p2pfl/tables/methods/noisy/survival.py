@@ -4,8 +4,6 @@ Rows that are censored in a step count as at risk for half of it. Bands and the 
 and of their noise, by the derivatives of each statistic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from typing import Annotated

@@ -5,8 +5,6 @@ https://arxiv.org/abs/2210.02910. Deviations: the bins come from one noisy histo
 split.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from random import Random

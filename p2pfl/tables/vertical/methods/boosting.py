@@ -27,8 +27,6 @@ It then knows the order of the bins too. Passive parties learn only where the tr
 For a prediction, the parties walk through the trees together, and each passive party answers for its own splits.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal

@@ -7,8 +7,6 @@ averaged. With more than two classes, each class has trees of its own, as in the
 The protocol, and what the parties learn, are those of boosting.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 

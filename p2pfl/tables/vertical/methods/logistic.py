@@ -35,8 +35,6 @@ Deviation: the steps need no learning rate. With `course.rows`, each step
 uses a sample of the rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping, Sequence

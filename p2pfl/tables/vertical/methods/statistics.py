@@ -4,8 +4,6 @@ p2pfl/tables/vertical/survey.py has the method. Here, the active party also lear
 statistics of all columns, over all common rows. A passive party gets no statistics; its result lists its own bins.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from itertools import pairwise

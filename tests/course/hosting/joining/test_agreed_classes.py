@@ -1,7 +1,5 @@
 """Hosts with images agree on their classes before round 1, and send nothing else for it."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import replace
 

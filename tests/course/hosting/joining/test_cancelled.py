@@ -1,7 +1,5 @@
 """A host that is cancelled at any point of its way into a run leaves no file open."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Coroutine, Generator

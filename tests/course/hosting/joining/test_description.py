@@ -1,7 +1,5 @@
 """Another host describes the data if the hub has none."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A node gets a course and a seat from its peers. test_enrolment.py has the rest for hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """In an open course with an elected leader, a newcomer asks any member, and only the leader gives it a seat."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """No node but the hub decides what another one plays."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import fields, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sites with a policy meet a hub."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

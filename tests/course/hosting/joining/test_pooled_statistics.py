@@ -1,7 +1,5 @@
 """Hosts prepare their data together, and get the bytes that a simulation gets."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

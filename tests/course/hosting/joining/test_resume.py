@@ -1,7 +1,5 @@
 """What a host finds on its disk when it was killed. Whole hosts are in test_enrolment.py and test_client.py."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

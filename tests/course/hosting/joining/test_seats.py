@@ -1,7 +1,5 @@
 """The hub gives each node a seat."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The steps of joining, as values: no node, no loop and no file takes part."""
 
-from __future__ import annotations
-
 from dataclasses import FrozenInstanceError, replace
 from pathlib import Path
 from unittest.mock import sentinel

@@ -1,7 +1,5 @@
 """An invitation survives mail programs, and a damaged one is never taken for another."""
 
-from __future__ import annotations
-
 import doctest
 import textwrap
 from dataclasses import replace

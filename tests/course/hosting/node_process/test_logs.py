@@ -1,7 +1,5 @@
 """Logs of a command: lines of JSON, lines of text, and logging as it was before when the command is over."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -1,7 +1,5 @@
 """The narrator prints one line per round with news, names instead of ids, and every loss in the middle of a run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Invitations on both hosts: where they are kept, and what a node makes of them."""
 
-from __future__ import annotations
-
 import io
 import os
 import socket

@@ -1,7 +1,5 @@
 """The port of a node in an open course."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

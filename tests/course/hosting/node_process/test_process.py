@@ -1,7 +1,5 @@
 """A node on this host. Signals, exit codes and logs are tried in tests/end_to_end/test_operations.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

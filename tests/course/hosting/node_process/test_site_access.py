@@ -1,7 +1,5 @@
 """An invitation accepts only a course of its author, and none that is older than the invitation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

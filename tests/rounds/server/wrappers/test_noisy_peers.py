@@ -1,7 +1,5 @@
 """Noise in courses whose server trains too, fixed or elected: it is enough without the share of any one reader."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

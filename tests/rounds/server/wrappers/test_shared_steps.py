@@ -1,7 +1,5 @@
 """Shared noise for single examples: a round is one noisy step on the examples of all clients."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from statistics import fmean

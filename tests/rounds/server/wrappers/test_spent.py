@@ -1,7 +1,5 @@
 """Nodes that have spent the budget of a course: the others go on, or the course ends with its last model."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl.course.build import Setup

@@ -1,7 +1,5 @@
 """The trees are those of plain boosting over the joined columns; what parties keep is enough to walk them."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """It gives the regression over the joined columns, and what leaves a party says nothing that it should not."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

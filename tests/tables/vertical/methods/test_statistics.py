@@ -1,7 +1,5 @@
 """The statistics of vertical columns are those of pandas, and `course.select` trains as if the rest were not there."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

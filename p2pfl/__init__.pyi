@@ -42,12 +42,6 @@ from .errors import TooFewMembers as TooFewMembers
 from .errors import UnknownRequest as UnknownRequest
 from .errors import UntrustedPeer as UntrustedPeer
 from .errors import UserError as UserError
-from .group.calls.misses import MeanMissed as MeanMissed
-from .group.status.absences import HostLeftOut as HostLeftOut
-from .group.status.counts import MeansCounted as MeansCounted
-from .group.status.notices import LoopLeftAlone as LoopLeftAlone
-from .group.status.notices import ResultIncomplete as ResultIncomplete
-from .group.status.notices import RoundAveraged as RoundAveraged
 from .link.memory.network import MemoryNetwork as MemoryNetwork
 from .link.web.websocket import WebSocketTransport as WebSocketTransport
 from .node.events import AggregationFailed as AggregationFailed
@@ -71,6 +65,12 @@ from .node.node import Node as Node
 from .node.peer import Peer as Peer
 from .node.replies import Replies as Replies
 from .node.settings import NodeSettings as NodeSettings
+from .peer_protocol.calls.misses import MeanMissed as MeanMissed
+from .peer_protocol.status.absences import HostLeftOut as HostLeftOut
+from .peer_protocol.status.counts import MeansCounted as MeansCounted
+from .peer_protocol.status.notices import LoopLeftAlone as LoopLeftAlone
+from .peer_protocol.status.notices import ResultIncomplete as ResultIncomplete
+from .peer_protocol.status.notices import RoundAveraged as RoundAveraged
 from .privacy.policy import Policy as Policy
 from .results.load_run import load_run as load_run
 from .rounds.client_events import RoundMissed as RoundMissed

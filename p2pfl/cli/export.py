@@ -14,9 +14,9 @@ from p2pfl.course.runs.fetched_scripts import fetched_runs
 from p2pfl.course.runs.script_folders import is_of_script, member_folder
 from p2pfl.course.runs.tracker_processes import RunOutcome, TrackerName, check_trackers, send_stored
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
-from p2pfl.group.status.history_file import HISTORY
 from p2pfl.host.monitoring.status_file import is_in_group
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.peer_protocol.status.history_file import HISTORY
 from p2pfl.system.atomic import whole_file
 from p2pfl.terminal.console import writing
 from p2pfl.terminal.exit_codes import Exit

@@ -18,9 +18,9 @@ from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import CourseError, require
 from p2pfl.host.launched import Launched
 from p2pfl.privacy.words import checked_words
+from p2pfl.script.course_backend.options import with_course_settings
 from p2pfl.script.places.start_up import loop_environment
 from p2pfl.script.places.variables import COURSE_TABLES, TopologyChoice
-from p2pfl.script.star_and_ring.options import with_course_settings
 from p2pfl.system.capacity import allow_open_files, gpu_share, thread_share
 from p2pfl.system.forks import handle_signals
 from p2pfl.terminal.exit_codes import Exit

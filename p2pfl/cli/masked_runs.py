@@ -5,10 +5,10 @@ from pathlib import Path
 
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.member.runs import home_in
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.peer_protocol.member.runs import home_in
 from p2pfl.sums.absence_rule import StoredConsents, stored_consents, stored_stance
 from p2pfl.sums.absences.left_out import LATE_FILE, read_late
 from p2pfl.text import joined

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
+from p2pfl.script.course_backend.options import with_course_settings
 from p2pfl.script.places.start_up import log_environment, loop_environment
 from p2pfl.script.places.variables import HostSettings
-from p2pfl.script.star_and_ring.options import with_course_settings
 from p2pfl.terminal.options import Flat, Hidden, Positional, ScriptArguments, with_values
 from p2pfl.terminal.script_file import python_words
 from p2pfl.terminal.shared_options import LogOptions

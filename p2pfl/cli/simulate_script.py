@@ -15,12 +15,12 @@ from p2pfl.course.runs.rehearsal_text import duration, summary_lines
 from p2pfl.course.runs.rehearsals import REHEARSAL
 from p2pfl.course.runs.run_folder import fresh_folder, name_aside
 from p2pfl.errors import ConfigError, require
+from p2pfl.script.course_backend.options import with_course_settings
 from p2pfl.script.simulation.record import GroupRecord
 from p2pfl.script.simulation.script import UserScript
 from p2pfl.script.simulation.settings import ScriptSettings
 from p2pfl.script.simulation.simulation import ScriptSimulation
 from p2pfl.script.simulation.world import ScriptFailed
-from p2pfl.script.star_and_ring.options import with_course_settings
 from p2pfl.terminal.console import plain_console
 from p2pfl.terminal.exit_codes import Exit
 from p2pfl.terminal.help import HelpPage

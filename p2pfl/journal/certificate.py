@@ -44,7 +44,7 @@ class Certificate:
     voters: dict[str, int] = field(default_factory=dict)  # in an open course: the ids and seats that vote next
     seats: dict[str, int] = field(default_factory=dict)  # the seats that leaders have given so far, by id
     witnesses: dict[str, str] = field(default_factory=dict)  # after a masked sum; see consensus/witnesses.py
-    indexes: str = ""  # in a group; see group/member/index_table.py
+    indexes: str = ""  # in a group; see peer_protocol/member/index_table.py
 
     @property
     def statement(self) -> bytes:

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from p2pfl.group.status.pooled import MEAN
 from p2pfl.host.monitoring.status import MemberStatus, NodeStatus
 from p2pfl.host.monitoring.words import clock, number, round_of, short, size, span
+from p2pfl.peer_protocol.status.pooled import MEAN
 from p2pfl.results.report.pooled_text import NUMBER_COLUMNS, bars, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.text import aligned, one_line
 

@@ -1,7 +1,7 @@
 """`Group`: equal peers that average and add in secret, and lose nothing when one of them dies.
 
 This file has what a script can ask for, and checks its arguments. The work is done by a `GroupStay`, which `_entry_for`
-chooses. A loop is in loop/rounds.py. Its means are made by peers/ and the protocol in group/, or by star_and_ring/.
+chooses. A loop is in loop/rounds.py. Its means are made by peer_backend/ over peer_protocol/, or by course_backend/.
 """
 
 import asyncio
@@ -12,14 +12,14 @@ from types import TracebackType
 from typing import Any, Self
 
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.launched import Launched
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.outlasting import outlast_cancellations
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.status.pooled import PooledNumber
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
 from p2pfl.privacy.words import checked_words
@@ -393,7 +393,7 @@ class Group:
         options = placed(self._options)
         require(options.has_course, 'peers have no server; give this Group the topology of its sites, such as "star"')
         require(not options.may_be_left_out, "a server cannot consent for its sites; give may_be_left_out to each site")
-        from p2pfl.script.star_and_ring.own_server import serve  # noqa: PLC0415 - loads torch
+        from p2pfl.script.course_backend.own_server import serve  # noqa: PLC0415 - loads torch
 
         serving = asyncio.create_task(serve(options))
         await outlast_cancellations(serving, hurry=serving.cancel)
@@ -522,7 +522,7 @@ def _peer_entry(options: GroupOptions) -> ProcessEntry[Any]:
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """The stay with a server or in gossip."""
     with advice_in_arguments(options):
-        from p2pfl.script.star_and_ring.entry import CourseEntry  # noqa: PLC0415 - peers run without torch
+        from p2pfl.script.course_backend.entry import CourseEntry  # noqa: PLC0415 - peers run without torch
 
         return CourseEntry(options)
 

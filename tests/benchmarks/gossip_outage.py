@@ -191,7 +191,11 @@ def main():
     parser.add_argument("--keep", type=Path, help="an empty folder in which the sites' files stay")
     parser.add_argument("--runs", nargs="+", choices=list(CUTS), default=list(CUTS), help="only these runs")
     options = parser.parse_args()
-    for name in ("torch._dynamo", "p2pfl.script.star_and_ring.entry", "p2pfl.algorithms.gossip.dpsgd"):  # for all sites
+    for name in (
+        "torch._dynamo",
+        "p2pfl.script.course_backend.entry",
+        "p2pfl.algorithms.gossip.dpsgd",
+    ):  # for all sites
         importlib.import_module(name)
     print("| run | final models | accuracy | nines found | rounds of the small site and a neighbour after the cut |")
     print("|---|---|---|---|---|", flush=True)

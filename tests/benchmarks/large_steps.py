@@ -17,7 +17,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced.messages import MaskedSlice
 from p2pfl.wire.message import wire_tag_of
 from p2pfl.wire.packet import Packet
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 NUMBERS = 1 << 18
 _SLICE = f'"{wire_tag_of(MaskedSlice)}"'.encode()

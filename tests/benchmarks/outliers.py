@@ -21,7 +21,7 @@ from torch.nn import functional
 from p2pfl import run_virtual
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 ACCIDENTS = ("rate", "inputs", "variance", "weight")
 MOST_BEHIND = 1.0  # points of accuracy

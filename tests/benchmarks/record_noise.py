@@ -32,7 +32,7 @@ from p2pfl.learn.noise.clipping import add_noise
 from p2pfl.privacy import pld
 from p2pfl.script import record_noise as records
 from p2pfl.sim.loop import VirtualLoop
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 DELTA = 1e-5
 BATCHES = 5  # in an epoch, so a batch has a fifth of the rows

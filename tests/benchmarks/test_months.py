@@ -9,15 +9,15 @@ import pytest
 
 import p2pfl
 from p2pfl.course.status import curve
-from p2pfl.group.status import curves, pooled, round_record
 from p2pfl.node.waits import pace
-from p2pfl.script.star_and_ring import call_member, means, results
-from p2pfl.script.star_and_ring.record import RunHome
+from p2pfl.peer_protocol.status import curves, pooled, round_record
+from p2pfl.script.course_backend import call_member, means, results
+from p2pfl.script.course_backend.record import RunHome
 from p2pfl.sim.loop import VirtualLoop
 from p2pfl.sums import sum_record
 from p2pfl.sums.masked import pledges
 from tests.benchmarks.months import Service
-from tests.script.star_and_ring.users_nodes import OnUsersNodes, new_group, run_sites
+from tests.script.course_backend.users_nodes import OnUsersNodes, new_group, run_sites
 
 pytestmark = pytest.mark.slow
 EARLY, LATE = 9, 19

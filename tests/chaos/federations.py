@@ -30,8 +30,8 @@ from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.world import World
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.packet import Packet
-from tests.group.members import Hosts
 from tests.matrix.table import tables_of
+from tests.peer_protocol.members import Hosts
 from tests.rounds.secure.ruled import Rules
 
 __all__ = ["LATENCY_SECONDS", "CoursePeers", "Federation", "GroupMembers"]

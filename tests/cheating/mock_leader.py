@@ -12,7 +12,7 @@ from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import SEALED_BYTES, AdvertisedKeys, SessionRoster
 from p2pfl.sums.vectors import digest, hash_in, words_of
-from tests.group.members import all_of
+from tests.peer_protocol.members import all_of
 
 WIDE = 1024.0  # a range that covers every weight and value of these tests
 

@@ -12,10 +12,10 @@ import pytest
 from p2pfl import Identity, RemoteProtocolError, SumLost, run_virtual
 from p2pfl.consensus.messages import Endorse, Follow
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.calls.results import LostSum
-from p2pfl.group.calls.step_maker import GroupStep, StepMaker, _Outcome
-from p2pfl.group.calls.step_messages import BeginSum, FetchTree, GiveUpSums
 from p2pfl.node.spread.grid import runs_of
+from p2pfl.peer_protocol.calls.results import LostSum
+from p2pfl.peer_protocol.calls.step_maker import GroupStep, StepMaker, _Outcome
+from p2pfl.peer_protocol.calls.step_messages import BeginSum, FetchTree, GiveUpSums
 from p2pfl.rounds.election.course_hosts import CourseHosts
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.messages import Evaluate
@@ -25,7 +25,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sums.known_hosts import KnownHosts
 from tests.cheating.mock_leader import MockLeader
 from tests.cheating.oracle import Oracle, Value
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 from tests.rounds.secure.ruled import Rules, ruled
 
 ENTRIES = 256  # enough for each of eight members to add a slice

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl import run_virtual
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from p2pfl.consensus import host_census
-from p2pfl.group.calls.absentees import AskIntent
-from p2pfl.group.calls.outlier_news import HostSitsOut, RoundSatOut
-from p2pfl.group.calls.step_messages import SitOut
+from p2pfl.peer_protocol.calls.absentees import AskIntent
+from p2pfl.peer_protocol.calls.outlier_news import HostSitsOut, RoundSatOut
+from p2pfl.peer_protocol.calls.step_messages import SitOut
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.ranges import own_and_others

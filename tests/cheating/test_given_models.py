@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from p2pfl.group.calls.given_models import GivenModels
-from p2pfl.group.calls.identity import CallId, Position
-from p2pfl.group.calls.results import GroupState
+from p2pfl.peer_protocol.calls.given_models import GivenModels
+from p2pfl.peer_protocol.calls.identity import CallId, Position
+from p2pfl.peer_protocol.calls.results import GroupState
 
 
 def global_model(round, digest, first="true"):

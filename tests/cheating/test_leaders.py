@@ -5,7 +5,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from p2pfl.group.calls.absentees import CallIgnored
+from p2pfl.peer_protocol.calls.absentees import CallIgnored
 from p2pfl.sim.register import id_of
 from tests.cheating.settings import ENTRIES, SETTINGS, in_group
 from tests.sums.protocols.test_copied_keys import with_top_bit

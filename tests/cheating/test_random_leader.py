@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from tests.cheating.settings import SETTINGS
-from tests.group.members import all_of
+from tests.peer_protocol.members import all_of
 from tests.sweeps import SEEDS, sweep
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ import pytest
 from p2pfl.cli import leave_out
 from p2pfl.cli.main import main
 from p2pfl.course.runs.script_folders import course_home
-from p2pfl.group.member.runs import home_in
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.peer_protocol.member.runs import home_in
 from p2pfl.studies.trainings.plan import CHILD
 from p2pfl.sums.absence_rule import StoredConsents
 from p2pfl.sums.absences.left_out import OWN, read_left_out

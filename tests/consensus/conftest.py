@@ -1,5 +1,5 @@
 """Fixtures for the tests of the consensus."""
 
-from tests.group.conftest import one_thread
+from tests.peer_protocol.conftest import one_thread
 
 __all__ = ["one_thread"]

@@ -24,7 +24,7 @@ from p2pfl.errors import (
     RemoteProtocolError,
     RequestOutdated,
 )
-from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.peer_protocol.calls.byte_arrays import ByteArrays
 from p2pfl.sums.sliced.recipe import Recipe
 from tests.consensus.certificates import RUN, certificate, committed, named, peer
 from tests.consensus.test_driver_io import staged

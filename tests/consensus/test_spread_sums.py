@@ -7,11 +7,11 @@ import pytest
 
 from p2pfl.consensus.spread_sums import SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.consensus.spread_votes import SpreadFollow
-from p2pfl.group.calls import commits
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.spread import spreader
 from p2pfl.node.spread.pieces import FetchPieces
-from tests.group.members import Hosts
+from p2pfl.peer_protocol.calls import commits
+from tests.peer_protocol.members import Hosts
 
 pytestmark = pytest.mark.slow
 

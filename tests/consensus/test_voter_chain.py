@@ -15,7 +15,7 @@ from tests.consensus.certificates import RUN, committed, named, peer, verify
 from tests.consensus.cluster import Cluster
 from tests.consensus.test_consensus import Bench
 from tests.consensus.test_driver_io import staged
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

@@ -13,7 +13,7 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from tests.manual.test_docs import blocks
-from tests.script.star_and_ring.embedded import FINAL, SERVER, SITES, free_addresses, train
+from tests.script.course_backend.embedded import FINAL, SERVER, SITES, free_addresses, train
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -15,7 +15,7 @@ from aiohttp import web
 import p2pfl
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
-from tests.group.members import all_of
+from tests.peer_protocol.members import all_of
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow

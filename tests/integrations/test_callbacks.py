@@ -17,8 +17,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.integrations.runs import agreed_rounds
 from p2pfl.learn.training.corrected import CorrectedSteps
 from tests.end_to_end.process import free_port
-from tests.group.members import as_after_a_kill
-from tests.script.star_and_ring.stars import star
+from tests.peer_protocol.members import as_after_a_kill
+from tests.script.course_backend.stars import star
 
 pytestmark = [
     pytest.mark.slow,

@@ -11,9 +11,9 @@ import pytest
 
 import p2pfl
 from tests.end_to_end.process import free_port
-from tests.group.members import as_after_a_kill
 from tests.integrations import test_callbacks
 from tests.integrations.deciding import KILL_SECOND, VICTIM, Script, Start, fedavg
+from tests.peer_protocol.members import as_after_a_kill
 
 pytestmark = [each for each in test_callbacks.pytestmark if each.name != "sockets"]
 pytestmark.append(pytest.mark.filterwarnings("ignore:Checkpoint directory"))  # Lightning says so at each restart

@@ -11,8 +11,8 @@ from torchmetrics.classification import BinaryF1Score
 
 import p2pfl
 from p2pfl.errors import ConfigError
-from p2pfl.group.status.history_file import HISTORY
 from p2pfl.integrations.lightning import FederatedCallback
+from p2pfl.peer_protocol.status.history_file import HISTORY
 from tests.integrations import deciding, test_callbacks
 from tests.integrations.deciding import Script, Start, fedavg
 from tests.integrations.deciding_lightning import QUIET, Level, loaders

@@ -14,7 +14,7 @@ from p2pfl.journal.entries import JournalEntry
 ROOT = Path(p2pfl.__file__).parent
 CALL = re.compile(r"(?i)(journal|durable|(journal|_opened)\(.*\))\.(keep|kept|intact|drop)$")
 ALIAS = re.compile(r"(\w+) = JournalEntry\.(\w+)")
-PASSED_ON = {"rounds/durable.py", "group/member/runs.py", "course/hosting/joining/resume.py"}
+PASSED_ON = {"rounds/durable.py", "peer_protocol/member/runs.py", "course/hosting/joining/resume.py"}
 OF_OLDER_RUNS = {JournalEntry.DISCARDED}  # Only its file's presence is looked at, which shows that a vote has existed.
 
 

@@ -13,7 +13,7 @@ from p2pfl.course.status.sent import SentRecord, read_sent
 from p2pfl.journal import sent_files
 from p2pfl.journal.sent_files import SentFile, newest_sent, sent_totals
 from p2pfl.studies.jobs.store import JobRecord
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 ENDLESS = {"course": {"name": "fedavg", "rounds": 10**12}}
 

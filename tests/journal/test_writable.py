@@ -12,7 +12,7 @@ from p2pfl.course.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.journal import writable
 from p2pfl.studies.jobs.store import JobStore
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 COURSE = {"course": {"name": "fedavg", "rounds": 3}}
 

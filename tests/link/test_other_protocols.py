@@ -7,8 +7,8 @@ import pytest
 
 from p2pfl import Node, NodeSettings
 from p2pfl.errors import VersionMismatch
-from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.link.encrypted.handshake import PROTOCOL, offered_subprotocols
+from p2pfl.peer_protocol.member.quiet_log import QuietLog
 from p2pfl.terminal.logs import NodeLog
 from tests.link.other_protocols import HELLOS, other_listener, say_hello
 

@@ -11,10 +11,10 @@ import torch
 
 import p2pfl
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of, as_after_a_kill
-from tests.group.test_guests import add, running
 from tests.link import certificates
 from tests.manual.test_docs import blocks
+from tests.peer_protocol.members import Hosts, all_of, as_after_a_kill
+from tests.peer_protocol.test_guests import add, running
 
 pytestmark = pytest.mark.slow
 *DEFINITIONS, IN_ONE_PROCESS = blocks("docs/how-to/group.md", "python")

@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "p2pfl"
 PAGE = (ROOT / "docs/explanation/round.md").read_text("utf-8")
-FOLDERS = ("script", "consensus", "group", "node", "rounds", "sums")
+FOLDERS = ("script", "consensus", "peer_protocol", "node", "rounds", "sums")
 
 
 @cache

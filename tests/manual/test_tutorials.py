@@ -15,9 +15,9 @@ import p2pfl
 from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
-from tests.group.members import all_of
 from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, commands
+from tests.peer_protocol.members import all_of
 
 pytestmark = pytest.mark.slow
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))

@@ -10,8 +10,8 @@ import p2pfl
 from p2pfl.modules import followers
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import shared_model
-from tests.group.members import Hosts
-from tests.script.star_and_ring.stars import star
+from tests.peer_protocol.members import Hosts
+from tests.script.course_backend.stars import star
 
 
 def layers(count=3):

@@ -18,7 +18,7 @@ from p2pfl.integrations import transformers as for_transformers
 from tests.end_to_end.process import free_port
 from tests.integrations import test_callbacks
 from tests.modules.wrappers import WRAPPERS
-from tests.script.star_and_ring.stars import star
+from tests.script.course_backend.stars import star
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,7 +8,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.group.member.site_rules import given_policy
+from p2pfl.peer_protocol.member.site_rules import given_policy
 from p2pfl.privacy.gate import Gate, stored_words
 from p2pfl.privacy.words import Word
 from p2pfl.script.places.placing import placed

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
 from p2pfl.privacy.host_ledgers import HostLedgers
-from p2pfl.script.peers.program import Program
-from tests.group.conftest import one_thread  # noqa: F401 - no thread may write while a kill copies the folder
-from tests.group.members import Hosts, until
+from p2pfl.script.peer_backend.program import Program
+from tests.peer_protocol.conftest import one_thread  # noqa: F401 - no thread may write while a kill copies the folder
+from tests.peer_protocol.members import Hosts, until
 from tests.sweeps import sweep
 
 pytestmark = [

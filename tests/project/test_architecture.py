@@ -25,7 +25,7 @@ CORE = (
     ("sums",),
     ("privacy",),
     ("consensus",),
-    ("group",),
+    ("peer_protocol",),
 )
 LAYERS = (
     *CORE,
@@ -65,8 +65,8 @@ LEARNING = {
 CONFINED = {  # library -> folders or modules that may import it
     # The journal loads torch only for a state that has its tensors.
     "torch": {"journal.state", "modules", "integrations", *LEARNING},
-    "numpy": {"wire.arrays", "topology", "journal", "formats", "modules", "sums", "privacy", "consensus", "group"}
-    | LEARNING,
+    "numpy": {"wire.arrays", "topology", "journal", "formats", "modules", "sums", "privacy", "consensus"}
+    | {"peer_protocol", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.monitoring.routes", *PRODUCTS},
@@ -287,7 +287,8 @@ WITHIN = {  # from the top down; "" is the files of the folder itself
         "message_flow", "policy", "progress", "building", "",
     ),
     "script": (
-        "simulation", "", "star_and_ring", "stored", "ranks", "places", "loop", "peers", "backend", "local", "checks",
+        "simulation", "", "course_backend", "stored", "ranks", "places", "loop", "peer_backend", "backend", "local",
+        "stop_checks",
     ),
 }  # fmt: skip
 
@@ -487,7 +488,7 @@ def test_no_result_depends_on_frames_the_heap_or_source_text() -> None:
     """These folders decide what is computed and what leaves a site, and such evidence is only ever a guess."""
     found = []
     for module in MODULES:
-        if module.folder not in ("sums", "group", "consensus"):
+        if module.folder not in ("sums", "peer_protocol", "consensus"):
             continue
         used = {name for name, _, _ in module.imports}
         used |= {ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute)}

@@ -11,7 +11,7 @@ import pytest
 from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 from tests.releases.kit import EIGHTH, ELEVENTH, FIFTH, NINTH, SEVENTH, TENTH, unpacked
 
 

@@ -13,13 +13,13 @@ from p2pfl import Identity, InvalidTree, PolicyError, UserError
 from p2pfl.consensus.snapshots import Snapshot, saved_snapshot
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.formats.group_states import as_proposed, is_beyond_checks
-from p2pfl.group.calls.byte_arrays import ByteArrays
-from p2pfl.group.calls.commits import stored_state
-from p2pfl.group.calls.own_pace import WorkTimer
-from p2pfl.group.calls.results import GroupState
-from p2pfl.group.calls.succession import successor
-from p2pfl.group.member.runs import KeptRun
-from tests.group.members import Hosts
+from p2pfl.peer_protocol.calls.byte_arrays import ByteArrays
+from p2pfl.peer_protocol.calls.commits import stored_state
+from p2pfl.peer_protocol.calls.own_pace import WorkTimer
+from p2pfl.peer_protocol.calls.results import GroupState
+from p2pfl.peer_protocol.calls.succession import successor
+from p2pfl.peer_protocol.member.runs import KeptRun
+from tests.peer_protocol.members import Hosts
 from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
 from tests.sweeps import sweep
 

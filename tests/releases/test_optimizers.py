@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 from tests.releases.kit import ELEVENTH, TWELFTH, unpacked
 
 pytestmark = pytest.mark.slow

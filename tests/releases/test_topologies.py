@@ -8,12 +8,12 @@ import pytest
 
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.formats.door import upgraded
+from p2pfl.script.course_backend.record import RunHome, homes_in, upgrade_runs
+from p2pfl.script.course_backend.results import outcomes_in
 from p2pfl.script.loop.last_start import LastStart, have_all_ended
-from p2pfl.script.star_and_ring.record import RunHome, homes_in, upgrade_runs
-from p2pfl.script.star_and_ring.results import outcomes_in
 from tests.preloaded import NODE
 from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, p2pfl, unpacked
-from tests.script.star_and_ring.test_table import SITES, check_results, options_of
+from tests.script.course_backend.test_table import SITES, check_results, options_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.sockets(patient=True)]
 

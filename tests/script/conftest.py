@@ -1,5 +1,5 @@
 """The tests of scripts use the fixtures for groups."""
 
-from tests.group.conftest import brief_patience, consent, one_thread
+from tests.peer_protocol.conftest import brief_patience, consent, one_thread
 
 __all__ = ["brief_patience", "consent", "one_thread"]

@@ -10,7 +10,7 @@ from tests.benchmarks.group_start import run_group
 from tests.project.test_architecture import CORE
 
 UNNEEDED = (
-    "topology", "script.ranks.entry", "script.simulation", "script.star_and_ring", "privacy.ledger", "privacy.pld",
+    "topology", "script.ranks.entry", "script.simulation", "script.course_backend", "privacy.ledger", "privacy.pld",
     "privacy.record_budget",
 )  # fmt: skip
 FOR_TRACKERS = {"course", "course.runs", "course.runs.tracker_processes"}
@@ -49,4 +49,7 @@ def test_a_site_of_a_star_loads_no_votes_and_no_readers_of_data(tmp_path) -> Non
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     loaded = set(done.stdout.partition("loaded ")[2].partition("\n")[0].split())
     assert "rounds.secure.masked_client" in loaded
-    assert loaded.intersection({"consensus.driver", "group.calls.steps", "script.peers", "data.sources"}) == set()
+    assert (
+        loaded.intersection({"consensus.driver", "peer_protocol.calls.steps", "script.peer_backend", "data.sources"})
+        == set()
+    )

@@ -31,9 +31,11 @@ def test_every_kind_of_a_course_but_nothing_is_in_one_row_of_the_table():
     """An edge has no examples. Its row allows nothing at a node that trains. A course bars the kinds of a group."""
     of_a_group = {Reveals.CALL}
     senders = {kind.__module__ for kind in message_types() if reveals_of(kind) in of_a_group}
-    among_peers = {f"p2pfl.group.calls.{name}" for name in ("step_messages", "absentees", "outlier_news", "incomplete")}
+    among_peers = {
+        f"p2pfl.peer_protocol.calls.{name}" for name in ("step_messages", "absentees", "outlier_news", "incomplete")
+    }
     of_scripts = {
-        f"p2pfl.script.star_and_ring.{name}" for name in ("messages", "sum_messages")
+        f"p2pfl.script.course_backend.{name}" for name in ("messages", "sum_messages")
     }  # allowed by `own_kinds`
     of_scripts.add("p2pfl.script.backend.first_comparison")
     of_services = {f"p2pfl.studies.runners.{name}" for name in ("script_progress", "stopped_jobs")}  # in no course

@@ -12,7 +12,7 @@ from p2pfl.course.own_code import refuse_own_code
 from p2pfl.course.permission import refuse_code_from_elsewhere
 from p2pfl.course.references import NeedsPermission, code_at_once, refuse_references_of
 from p2pfl.errors import ConfigError, require, unknown
-from p2pfl.group.size_limit import check_size
+from p2pfl.peer_protocol.size_limit import check_size
 from p2pfl.rounds.common_settings import value_at
 from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load

@@ -10,8 +10,8 @@ from p2pfl.host.monitoring.status_file import is_in_group, is_of_group
 from p2pfl.text import shell_word
 
 if TYPE_CHECKING:
-    from p2pfl.group.member.stored_runs import StoredGroupRun
-    from p2pfl.group.status.pooled import PooledNumber
+    from p2pfl.peer_protocol.member.stored_runs import StoredGroupRun
+    from p2pfl.peer_protocol.status.pooled import PooledNumber
 
 __all__ = ["group_runs", "names_in_rounds", "rows_of_history", "the_group_run"]
 
@@ -22,7 +22,7 @@ def group_runs(path: Path) -> dict[Path, StoredGroupRun]:
         return {each: run for each, run in group_runs(path.parent).items() if each != path.parent}
     if not is_in_group(path):
         return {}
-    from p2pfl.group.member.stored_runs import stored_runs  # noqa: PLC0415 - loads a whole node
+    from p2pfl.peer_protocol.member.stored_runs import stored_runs  # noqa: PLC0415 - loads a whole node
 
     try:
         runs = stored_runs(path)
@@ -55,7 +55,7 @@ def rows_of_history(numbers: Sequence[PooledNumber], *, names_sites: bool = Fals
     Those of a model that the script has changed since have names that say so.
     `names_sites`: whether each row gets the names of the sites in its mean, as "counted".
     """
-    from p2pfl.group.status.pooled import shown_name  # noqa: PLC0415 - the commands start without the group's code
+    from p2pfl.peer_protocol.status.pooled import shown_name  # noqa: PLC0415 - the commands start without the group's code
 
     loop = max((each["loop"] or 0 for each in numbers), default=0) or None
     inside = [each for each in numbers if each["loop"] == loop]

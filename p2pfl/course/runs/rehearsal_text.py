@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 
 from p2pfl.course.runs.rehearsals import Rehearsal
 from p2pfl.course.runs.verdict_lines import OWN_MODELS_NOTE
-from p2pfl.group.status.pooled import MEAN, PooledNumber, shown_name
 from p2pfl.host.monitoring.words import counted, number, size
+from p2pfl.peer_protocol.status.pooled import MEAN, PooledNumber, shown_name
 from p2pfl.text import aligned, joined, one_line
 
 __all__ = ["duration", "summary_lines"]

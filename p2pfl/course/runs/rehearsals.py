@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from p2pfl.group.status.pooled import PooledNumber
+from p2pfl.peer_protocol.status.pooled import PooledNumber
 
 __all__ = ["REHEARSAL", "Baseline", "Rehearsal", "RestartCheck", "SimulatedSite"]
 

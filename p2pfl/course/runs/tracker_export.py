@@ -275,7 +275,7 @@ class _FollowingCourse(_Following):
 
 class _FollowingGroup(_Following):
     def __init__(self, name: str, path: Path) -> None:
-        from p2pfl.group.status.history_file import HistoryReader  # noqa: PLC0415 - a course needs none
+        from p2pfl.peer_protocol.status.history_file import HistoryReader  # noqa: PLC0415 - a course needs none
 
         super().__init__(name, the_group_run(path).home if is_in_group(path) else path)
         self._reader = HistoryReader(self._folder)

@@ -25,8 +25,6 @@ from p2pfl.course.status.slow_peers import SlowPeers
 from p2pfl.course.status.stored import saved_status
 from p2pfl.course.status.troubles import TroubleList
 from p2pfl.errors import JournalError
-from p2pfl.group.status.curves import PooledCurves
-from p2pfl.group.status.site_wait import add_absences
 from p2pfl.host.monitoring.machine import machine_status
 from p2pfl.host.monitoring.saving import keep_saving
 from p2pfl.host.monitoring.seat_history import SeatHistory
@@ -42,6 +40,8 @@ from p2pfl.host.monitoring.status import (
 from p2pfl.node.events import Event, PeerLost, PeerNamed
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.status.curves import PooledCurves
+from p2pfl.peer_protocol.status.site_wait import add_absences
 from p2pfl.privacy.record_budget import RecordBudget
 from p2pfl.wire.packet import Body, Incoming
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from p2pfl.course.status.slow_peers import SlowPeers
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.status.census import PeerCensus
 
 __all__ = ["PeerWatch", "seat_name"]
 

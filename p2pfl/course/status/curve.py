@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping
 
 from p2pfl.course.shape import CourseShape
-from p2pfl.group.status.pooled import MEAN
 from p2pfl.host.monitoring.status import CurvePoint, NodeStatus, PooledLoop
+from p2pfl.peer_protocol.status.pooled import MEAN
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["MetricCurve", "add_pooled", "expected_metric", "metric_title"]

@@ -9,9 +9,9 @@ from p2pfl.course.runs.sweep_methods import by_method, is_sweep
 from p2pfl.course.runs.verdict_lines import WARNING
 from p2pfl.course.status.comparison import comparison_of
 from p2pfl.course.status.svg_charts import ChartLine, chart, key
-from p2pfl.group.status.pooled import MEAN
 from p2pfl.host.monitoring.page import common_style
 from p2pfl.learn.evaluation.fairness import spreads
+from p2pfl.peer_protocol.status.pooled import MEAN
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["document", "grid", "page", "simulation_section", "verdict_section"]

@@ -9,9 +9,9 @@ from p2pfl.course.building.own_algorithm import bare_replies
 from p2pfl.course.config import to_mapping
 from p2pfl.course.status.census import PeerWatch
 from p2pfl.course.status.facts import CourseFacts
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.node import Node
 from p2pfl.node.seats import peer_at, was_linked
+from p2pfl.peer_protocol.status.census import PeerCensus
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.rounds.server.settings import FedAvgSettings
 

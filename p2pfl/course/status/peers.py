@@ -8,11 +8,11 @@ from itertools import islice
 
 from p2pfl.course.status.rounds import MAX_MEMBERS, RoundTracker
 from p2pfl.errors import LinkFault
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.monitoring.seat_history import SeatHistory
 from p2pfl.host.monitoring.status import MemberState, MemberStatus, Turnover
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerUnreached
+from p2pfl.peer_protocol.status.census import PeerCensus
 
 __all__ = ["LinkChange", "MemberTable"]
 

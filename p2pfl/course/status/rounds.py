@@ -11,7 +11,6 @@ from p2pfl.course.status.census import PeerWatch, seat_name
 from p2pfl.course.status.curve import MetricCurve
 from p2pfl.course.status.facts import CourseFacts
 from p2pfl.course.status.turnover import NeighbourNews, TurnoverLog
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.monitoring.elements import DrawnResult
 from p2pfl.host.monitoring.seat_history import SeatHistory
 from p2pfl.host.monitoring.words import short
@@ -29,6 +28,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.pace import PeerPaceChanged
+from p2pfl.peer_protocol.status.census import PeerCensus
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured

@@ -6,9 +6,9 @@ from p2pfl.course.runs.verdict_lines import OWN_MODELS_NOTE
 from p2pfl.course.shape import OWN_MODEL
 from p2pfl.course.status.curve import metric_title
 from p2pfl.course.status.facts import CourseFacts
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.monitoring.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.host.monitoring.words import as_sentence, clock, counted, listed, number, round_of, short
+from p2pfl.peer_protocol.status.census import PeerCensus
 
 __all__ = ["add_sentences", "waits_sentence"]
 

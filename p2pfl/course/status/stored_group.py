@@ -10,17 +10,17 @@ from msgspec.structs import replace
 from p2pfl.course.runs.group_runs import group_runs, rows_of_history, the_group_run
 from p2pfl.course.runs.summaries import Result
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.group.member.runs import home_in, places_in, program_end_in
-from p2pfl.group.member.stored_runs import StoredGroupRun
-from p2pfl.group.status.history_file import GROUP_EPSILON, HistoryReader
-from p2pfl.group.status.round_record import latest_sum
-from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
 from p2pfl.host.monitoring.answers import with_exposure
 from p2pfl.host.monitoring.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
 from p2pfl.host.monitoring.status_file import GROUP_STATUS, aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.peer_protocol.member.runs import home_in, places_in, program_end_in
+from p2pfl.peer_protocol.member.stored_runs import StoredGroupRun
+from p2pfl.peer_protocol.status.history_file import GROUP_EPSILON, HistoryReader
+from p2pfl.peer_protocol.status.round_record import latest_sum
+from p2pfl.peer_protocol.status.sentences import add_ending, group_about, group_privacy
 from p2pfl.sums.absences.left_out import read_left_out_by
 
 __all__ = ["FolderStatus", "group_result", "group_status"]

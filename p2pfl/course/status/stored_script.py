@@ -14,12 +14,12 @@ from p2pfl.course.runs.summaries import Result
 from p2pfl.course.runs.verdict_lines import OWN_MODELS
 from p2pfl.course.shape import CourseShape
 from p2pfl.course.status.stored_group import group_result, group_status
-from p2pfl.group.status.curves import PooledCurves
-from p2pfl.group.status.history_file import HistoryReader
-from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult, shown_name
 from p2pfl.host.monitoring.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.monitoring.status_file import GROUP_STATUS, read_status
 from p2pfl.host.monitoring.words import as_sentence, counted
+from p2pfl.peer_protocol.status.curves import PooledCurves
+from p2pfl.peer_protocol.status.history_file import HistoryReader
+from p2pfl.peer_protocol.status.pooled import MEAN, PooledNumber, PooledResult, shown_name
 from p2pfl.text import plain
 
 __all__ = ["script_result", "with_baselines"]

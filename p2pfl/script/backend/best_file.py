@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, cast
 
-from p2pfl.group.member.older_models import member_disk
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.state import dumped, parse
+from p2pfl.peer_protocol.member.older_models import member_disk
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["BestModel", "LoopId", "best_model_in", "best_model_path", "store_best_model"]

@@ -19,10 +19,10 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.errors import JournalError, LinkClosed, LinkError, RemoteError, RequestOutdated
-from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.peer_protocol.status.notices import ScriptWarning
 from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path, store_best_model
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.system.offload import offload

@@ -5,17 +5,17 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from p2pfl.errors import InvalidTree
-from p2pfl.group.calls.frozen import FrozenHashes
-from p2pfl.group.calls.results import LoopTerms
-from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.calls.frozen import FrozenHashes
+from p2pfl.peer_protocol.calls.results import LoopTerms
+from p2pfl.peer_protocol.status.counts import MeansCounted
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.run_stop import RunStop
-from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.state import LoopPlace
+from p2pfl.script.stop_checks.training import TrainingChecks
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from p2pfl.errors import JournalError, PrivacySpent
-from p2pfl.group.member.site_rules import RowRule
-from p2pfl.group.status.history_file import GROUP_EPSILON
 from p2pfl.host.monitoring.status import PrivacyAnswer, PrivacyStatus
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Event, Note, Trouble
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.member.site_rules import RowRule
+from p2pfl.peer_protocol.status.history_file import GROUP_EPSILON
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard

@@ -5,10 +5,10 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 
-from p2pfl.group.calls.identity import CallId
-from p2pfl.group.status.pooled import MEAN, HistoryIncomplete
 from p2pfl.modules.torch_metrics import is_metric_state
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.calls.identity import CallId
+from p2pfl.peer_protocol.status.pooled import MEAN, HistoryIncomplete
 from p2pfl.sums.trees.layout import TreeLayout, values_of
 from p2pfl.sums.vectors import Vector
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 from p2pfl.errors import JournalError, LinkClosed, PolicyError
-from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.peer_protocol.status.notices import ScriptWarning
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.stop_record import MeanStop, MeanWord, StopRecord
 from p2pfl.wire.message import Message, Request

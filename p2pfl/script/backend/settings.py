@@ -10,8 +10,8 @@ import numpy as np
 
 from p2pfl.bounds import ENDLESS
 from p2pfl.errors import require
-from p2pfl.group.calls.identity import MAX_NAME
-from p2pfl.group.member.options import GroupOptions
+from p2pfl.peer_protocol.calls.identity import MAX_NAME
+from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 

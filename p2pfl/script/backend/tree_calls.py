@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, InvalidTree
-from p2pfl.group.calls.identity import Operation
 from p2pfl.modules.torch_metrics import is_metric, named_states, with_states
+from p2pfl.peer_protocol.calls.identity import Operation
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.counts import MOST_RATIOS
 from p2pfl.sums.trees.flat import FlatTree

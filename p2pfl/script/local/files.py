@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.group.member.older_models import member_disk
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.journal.state import Pieces, parse
+from p2pfl.peer_protocol.member.older_models import member_disk
 
 __all__ = ["LocalFiles", "SavedState", "SiteRanks"]
 

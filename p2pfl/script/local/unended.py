@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.errors import JournalError
-from p2pfl.group.member.older_models import member_disk
+from p2pfl.peer_protocol.member.older_models import member_disk
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import fields
 
 from p2pfl.errors import P2pflError
-from p2pfl.group.member.options import GroupOptions
+from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.privacy.policy import Policy
 
 __all__ = ["advice_in_arguments", "in_arguments"]

@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.errors import UserError
 from p2pfl.script.backend.models import SharedModel, memory_of
-from p2pfl.script.checks.dropped_change import WHOLE_MODEL, ModelEdit, edit_among
+from p2pfl.script.stop_checks.dropped_change import WHOLE_MODEL, ModelEdit, edit_among
 from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
 from p2pfl.sums.trees.layout import CHUNK, TreeBytes
 from p2pfl.sums.trees.walk import walk

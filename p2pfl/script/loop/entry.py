@@ -2,18 +2,18 @@
 
 from p2pfl.bounds import ENDLESS
 from p2pfl.errors import InvalidTree, UserError
-from p2pfl.group.member.entering import become_member
-from p2pfl.group.member.indexes import OwnIndex
-from p2pfl.group.member.member import GroupMember
-from p2pfl.group.member.site import GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.peer_protocol.member.entering import become_member
+from p2pfl.peer_protocol.member.indexes import OwnIndex
+from p2pfl.peer_protocol.member.member import GroupMember
+from p2pfl.peer_protocol.member.site import GroupSite, open_site
 from p2pfl.script.backend.settings import LoopSettings, checked_bits
 from p2pfl.script.loop.stay import ProcessEntry
-from p2pfl.script.peers.loop_calls import LoopCalls
-from p2pfl.script.peers.program import Program
+from p2pfl.script.peer_backend.loop_calls import LoopCalls
+from p2pfl.script.peer_backend.program import Program
 
 __all__ = ["GroupEntry"]
 

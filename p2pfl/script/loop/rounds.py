@@ -18,18 +18,15 @@ from functools import partial
 from typing import Any
 
 from p2pfl.errors import SumLost, UserError
-from p2pfl.group.calls.frozen import FrozenHashes
-from p2pfl.group.calls.results import LoopTerms
-from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Event, Note
+from p2pfl.peer_protocol.calls.frozen import FrozenHashes
+from p2pfl.peer_protocol.calls.results import LoopTerms
+from p2pfl.peer_protocol.status.notices import RoundAveraged
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean, Travelling
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.settings import LoopSettings, checked_weight
 from p2pfl.script.backend.tree_calls import ReadOnce, copy_tree, read_at_once
-from p2pfl.script.checks.dropped_change import FrozenCheck
-from p2pfl.script.checks.local_average import LocalAverageCheck
-from p2pfl.script.checks.training import TrainingChecks
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LoopPlace
@@ -50,6 +47,9 @@ from p2pfl.script.loop.phases import (
 )
 from p2pfl.script.loop.script_state import ScriptState
 from p2pfl.script.loop.skips import RoundEnd, RoundSkips
+from p2pfl.script.stop_checks.dropped_change import FrozenCheck
+from p2pfl.script.stop_checks.local_average import LocalAverageCheck
+from p2pfl.script.stop_checks.training import TrainingChecks
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 

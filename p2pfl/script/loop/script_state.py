@@ -14,8 +14,6 @@ from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import memory_of, shared_model
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.checks.dropped_change import ModelEdit
-from p2pfl.script.checks.unsaved_state import check_libraries
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalState, LoopPlace
@@ -23,6 +21,8 @@ from p2pfl.script.local.undo import FiniteState, ScheduleMark
 from p2pfl.script.loop.change_watch import ChangeWatch
 from p2pfl.script.loop.devices import ScriptDevices, to_its_end
 from p2pfl.script.loop.skips import RoundEnd
+from p2pfl.script.stop_checks.dropped_change import ModelEdit
+from p2pfl.script.stop_checks.unsaved_state import check_libraries
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk

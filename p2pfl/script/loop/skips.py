@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from p2pfl.errors import InvalidTree, PolicyError, RoundsAbandoned
-from p2pfl.group.calls.grace import GRACE_SECONDS
-from p2pfl.group.calls.history import abandoned, abandoned_as_quiet
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.events import Note, Trouble
+from p2pfl.peer_protocol.calls.grace import GRACE_SECONDS
+from p2pfl.peer_protocol.calls.history import abandoned, abandoned_as_quiet
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.checks.training import TrainingChecks
+from p2pfl.script.stop_checks.training import TrainingChecks
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
 from p2pfl.errors import PolicyError, UserError, require
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.status.pooled import PooledHistory, PooledNumber
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.outlasting import outlast_cancellations
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.status.pooled import PooledHistory, PooledNumber
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.empty_result import LastResult

@@ -6,7 +6,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from p2pfl.group.member.options import GroupOptions
+    from p2pfl.peer_protocol.member.options import GroupOptions
     from p2pfl.privacy.host_ledgers import HostLedgers
 
 __all__ = ["JOB", "JobHost", "hand_in_host", "job_host"]

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.member.site_rules import given_policy
-from p2pfl.group.size_limit import check_size
 from p2pfl.host.launched import Launched, site_name
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.member.site_rules import given_policy
+from p2pfl.peer_protocol.size_limit import check_size
 from p2pfl.privacy.words import checked_words
 from p2pfl.script.backend.settings import checked_name
 from p2pfl.script.places.job import job_host

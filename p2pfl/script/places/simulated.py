@@ -11,7 +11,7 @@ from p2pfl.system.main_guard import require_main_guard
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from p2pfl.group.member.options import GroupOptions
+    from p2pfl.peer_protocol.member.options import GroupOptions
     from p2pfl.privacy.noise import Source
     from p2pfl.script.loop.stay import GroupStay
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from p2pfl.group.member.site_rules import given_policy
+from p2pfl.peer_protocol.member.site_rules import given_policy
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import POLICY
 from p2pfl.script.places.variables import HostSettings

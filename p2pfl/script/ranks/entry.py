@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from p2pfl.errors import ConfigError, RankLost, UserError, require
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.status.pooled import PooledNumber
 from p2pfl.privacy.record_guard import ONE_PROCESS
 from p2pfl.script.backend.empty_result import LastResult
 from p2pfl.script.backend.settings import LoopSettings

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any
 
 from p2pfl.errors import UserError
-from p2pfl.group.calls.frozen import FrozenHashes
 from p2pfl.node.events import Event
+from p2pfl.peer_protocol.calls.frozen import FrozenHashes
 from p2pfl.script.backend.interface import LoopBackend
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.local.files import SiteRanks

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from p2pfl.errors import ConfigError, UserError
-from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.node.events import Note
 from p2pfl.node.waits.outlasting import outlast_cancellations
+from p2pfl.peer_protocol.status.pooled import PooledHistory, PooledResult
 from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector

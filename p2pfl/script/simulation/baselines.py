@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pfl.course.runs.rehearsals import Baseline
-from p2pfl.group.status.pooled import MEAN, PooledNumber
+from p2pfl.peer_protocol.status.pooled import MEAN, PooledNumber
 from p2pfl.script.simulation.record import GroupRecord
 
 __all__ = ["ROWS_IN_GOSSIP", "ROWS_TOGETHER", "alone_baseline", "pooled_baseline"]

@@ -10,22 +10,22 @@ from p2pfl.course.hosting.node_process.process import NodeProcess
 from p2pfl.course.hosting.options import NodeOptions
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.course.status.board import StatusBoard
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.host.version_info import own_software
 from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.member.quiet_log import QuietLog
 from p2pfl.script.backend.settings import LoopSettings
+from p2pfl.script.course_backend.coordinator import coordinate_trial
+from p2pfl.script.course_backend.course import ScriptCourse
+from p2pfl.script.course_backend.entry import CourseEntry
+from p2pfl.script.course_backend.place import CoursePlace
+from p2pfl.script.course_backend.program import CourseProgram
+from p2pfl.script.course_backend.seat import at_home
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.simulation.member import ScriptStart, SimulatedRounds
 from p2pfl.script.simulation.record import CourseRun, GroupRecord, node_name
 from p2pfl.script.simulation.turns import outside_of_script
-from p2pfl.script.star_and_ring.coordinator import coordinate_trial
-from p2pfl.script.star_and_ring.course import ScriptCourse
-from p2pfl.script.star_and_ring.entry import CourseEntry
-from p2pfl.script.star_and_ring.place import CoursePlace
-from p2pfl.script.star_and_ring.program import CourseProgram
-from p2pfl.script.star_and_ring.seat import at_home
 from p2pfl.terminal.console import LoggedDisplay
 
 __all__ = ["SimulatedCourseEntry", "coordinate"]

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
 
 from p2pfl.errors import UserError
-from p2pfl.group.member.options import GroupOptions
 from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.modules.stateful import is_nnx
 from p2pfl.node.naming import known_name
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.tree_calls import TreeCall, read_at_once
@@ -26,7 +26,7 @@ from p2pfl.script.loop.entry import GroupEntry
 from p2pfl.script.loop.rounds import GroupRound, GroupRounds
 from p2pfl.script.loop.skips import RoundEnd
 from p2pfl.script.loop.stay import ProcessEntry
-from p2pfl.script.peers.program import Program
+from p2pfl.script.peer_backend.program import Program
 from p2pfl.script.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
 from p2pfl.script.simulation.deadlines import Deadline, NewDeadlines
 from p2pfl.script.simulation.record import CourseRun, GroupRecord, RoundModels, RoundPlace, SiteRecord, node_name

@@ -11,8 +11,8 @@ from typing import Any, cast
 from p2pfl.course.runs.rehearsal_text import summary_lines
 from p2pfl.course.runs.rehearsals import Baseline, Rehearsal, RestartCheck, SimulatedSite
 from p2pfl.errors import ConfigError, CourseError, require
-from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.journal.owned import make_owned_folder
+from p2pfl.peer_protocol.status.pooled import PooledNumber
 from p2pfl.script.simulation.script import UserScript
 from p2pfl.script.simulation.settings import ScriptSettings
 from p2pfl.script.simulation.simulation import ScriptSimulation

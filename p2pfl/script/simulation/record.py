@@ -12,8 +12,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from p2pfl.course.runs.rehearsals import SimulatedSite
-from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
 from p2pfl.host.launched import coordinator_name, site_name
+from p2pfl.peer_protocol.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
 from p2pfl.sums.absences.notices import SiteAwaited
 from p2pfl.text import log_line, log_note
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, UserError
-from p2pfl.group.member.options import GroupOptions
-from p2pfl.group.member.site_rules import given_policy
+from p2pfl.peer_protocol.member.options import GroupOptions
+from p2pfl.peer_protocol.member.site_rules import given_policy
 from p2pfl.privacy.policy import Policy
 from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.script.places.placing import chosen, on_trial, with_consent

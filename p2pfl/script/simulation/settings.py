@@ -13,8 +13,8 @@ from p2pfl.course.graph_seed import with_graph_seed
 from p2pfl.course.shape import CourseShape
 from p2pfl.course.typed_tables import field_types, readable_tables
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.size_limit import check_size
 from p2pfl.host.launched import coordinator_name
+from p2pfl.peer_protocol.size_limit import check_size
 from p2pfl.script.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.sim.availability import Availability, AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec, speed_of

@@ -16,16 +16,16 @@ from p2pfl.course.runs.run_folder import read_mark
 from p2pfl.course.runs.script_folders import course_runs, member_folder, members_in
 from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, JournalError, NoModelYet, require
-from p2pfl.group.calls.frozen import FrozenHashes
-from p2pfl.group.calls.lineage import is_replaced
-from p2pfl.group.calls.results import GroupState, StepResult
-from p2pfl.group.member.older_models import OlderModel, older_models_in
-from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.monitoring.status_file import is_in_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.peer_protocol.calls.frozen import FrozenHashes
+from p2pfl.peer_protocol.calls.lineage import is_replaced
+from p2pfl.peer_protocol.calls.results import GroupState, StepResult
+from p2pfl.peer_protocol.member.older_models import OlderModel, older_models_in
+from p2pfl.peer_protocol.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path
 from p2pfl.script.backend.stop_record import StopRecord

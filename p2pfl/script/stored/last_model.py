@@ -10,11 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pfl.group.member.older_models import ModelLinks, OlderModel, member_disk, older_models_in
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.held import array_key
 from p2pfl.journal.state import dumped, parse
 from p2pfl.learn.known_hashes import known_hash
+from p2pfl.peer_protocol.member.older_models import ModelLinks, OlderModel, member_disk, older_models_in
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.system.offload import offload
 

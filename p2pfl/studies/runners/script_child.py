@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, TooFewMembers, require
-from p2pfl.group.member.options import GroupOptions, JobService
+from p2pfl.peer_protocol.member.options import GroupOptions, JobService
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.script.places.job import hand_in_host
 from p2pfl.script.places.placing import stand_in, unplaced

@@ -5,8 +5,8 @@ import logging
 from collections.abc import Container
 
 from p2pfl.errors import JournalError
-from p2pfl.group.member.pruning import prune_run
-from p2pfl.group.member.stored_runs import stored_runs
+from p2pfl.peer_protocol.member.pruning import prune_run
+from p2pfl.peer_protocol.member.stored_runs import stored_runs
 from p2pfl.studies.jobs.store import JobRecord, JobStore, save
 from p2pfl.studies.trainings.plan import CHILD, REMOVED, UNPRUNED
 

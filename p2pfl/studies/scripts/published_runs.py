@@ -11,9 +11,9 @@ from p2pfl.course.run_files import MODEL, REPORT
 from p2pfl.course.runs.fetched_scripts import FetchedScript
 from p2pfl.course.runs.group_runs import rows_of_history
 from p2pfl.errors import ConfigError
-from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
-from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.journal.state import tensors_file
+from p2pfl.peer_protocol.member.stored_runs import StoredGroupRun, stored_runs
+from p2pfl.peer_protocol.status.history_file import HistoryReader
 from p2pfl.script.stored.group_model import StoredModel, stored_model
 from p2pfl.studies.jobs.jobs import PooledRound
 from p2pfl.studies.jobs.store import save

@@ -14,8 +14,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2pfl.errors import JournalError
-from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.node.events import Bystander, Event, Observer
+from p2pfl.peer_protocol.status.notices import RoundAveraged
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.text import joined, one_line
 

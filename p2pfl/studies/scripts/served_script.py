@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.calls.tree_sum import RESILIENCE
-from p2pfl.group.member.site_rules import checked_policy
+from p2pfl.peer_protocol.calls.tree_sum import RESILIENCE
+from p2pfl.peer_protocol.member.site_rules import checked_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.script.places.site_policy import policy_file, site_policy
 from p2pfl.studies.consent.review import OpenRefusal, member_objections

@@ -13,8 +13,8 @@ import msgspec
 from p2pfl.course.shape import CourseShape
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, P2pflError, PolicyError, require
-from p2pfl.group.member.stored_runs import stored_runs
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.member.stored_runs import stored_runs
 from p2pfl.studies.consent.consent import SiteConsent, allows_lone_categories, consent_words
 from p2pfl.studies.consent.design_holds import DesignHolds
 from p2pfl.studies.consent.review import (

@@ -13,7 +13,7 @@ from p2pfl.course.catalogue import CATALOGUE
 from p2pfl.crypto.identity import checked_id, named_ids
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
-from p2pfl.group.member.site_rules import checked_policy
+from p2pfl.peer_protocol.member.site_rules import checked_policy
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy, rule_name

@@ -55,7 +55,7 @@ class MaskedFor(NamedTuple):
 
 
 class Promise(NamedTuple):
-    """The members of a sum that a value has entered; see group/calls/repeats.py."""
+    """The members of a sum that a value has entered; see peer_protocol/calls/repeats.py."""
 
     step: int
     version: int

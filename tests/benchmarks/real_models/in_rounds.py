@@ -21,10 +21,10 @@ from torch.nn import functional
 
 from p2pfl import Trouble, run_virtual
 from p2pfl.course.build import Setup
-from p2pfl.group.calls.outlier_news import RoundSatOut
+from p2pfl.peer_protocol.calls.outlier_news import RoundSatOut
 from tests.benchmarks.real_models.comparison import WorkloadRuns
 from tests.benchmarks.real_models.workloads import WORKLOADS
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 WAYS = {
     "32": {},

@@ -35,9 +35,9 @@ from p2pfl.node.diagnostics.probe import Probed, Software
 from p2pfl.node.node import Node
 from p2pfl.terminal.console import Display
 from tests.end_to_end.process import free_port
-from tests.group.members import all_of
 from tests.link import certificates
 from tests.link.other_protocols import HELLOS, other_listener
+from tests.peer_protocol.members import all_of
 
 DIGITS = Path(__file__).parents[3] / "examples" / "digits.toml"
 HUB = Identity.from_seed(bytes([1]) * 32)

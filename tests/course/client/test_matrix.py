@@ -1,6 +1,6 @@
 """A client with a function in every algorithm: it gets the models of a simulation, or is refused.
 
-tests/script/star_and_ring/test_effects.py does the same for scripts.
+tests/script/course_backend/test_effects.py does the same for scripts.
 """
 
 import asyncio

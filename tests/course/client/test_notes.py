@@ -13,7 +13,7 @@ from p2pfl.errors import CourseError, PolicyError
 from p2pfl.privacy.gate import stored_words
 from p2pfl.wire.reveals import Reveals
 from tests.course.client.sites import Weights, adding, client, hub, sent
-from tests.script.star_and_ring.test_trust import NOTED, WARNED
+from tests.script.course_backend.test_trust import NOTED, WARNED
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 

@@ -18,10 +18,10 @@ from p2pfl.course.hosting.running import run_roles
 from p2pfl.course.status.board import StatusBoard
 from p2pfl.course.status.of_setup import facts_of
 from p2pfl.course.status.stored import stored_status
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Waiting
+from p2pfl.peer_protocol.status.census import PeerCensus
 from p2pfl.results.status_text import status_text
 from p2pfl.rounds.election.local_meter import LocalMeter
 from p2pfl.sums.minimums import SiteMinimums
@@ -29,8 +29,8 @@ from p2pfl.terminal.console import Display
 from p2pfl.wire.message import Request
 from tests.course.hosting.kit import course
 from tests.course.hosting.test_open_entry import OpenSites
-from tests.group.conftest import one_thread  # noqa: F401 - a fixture
 from tests.package_classes import package_classes
+from tests.peer_protocol.conftest import one_thread  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 

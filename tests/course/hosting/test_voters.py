@@ -23,7 +23,7 @@ from p2pfl.errors import ConfigError, RemoteError, RunReplaced
 from p2pfl.learn.params import model_hash
 from tests.course.hosting.kit import Sites, course
 from tests.course.hosting.test_open_entry import SlowCompute
-from tests.group.conftest import one_thread  # noqa: F401 - a fixture
+from tests.peer_protocol.conftest import one_thread  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 

@@ -14,13 +14,13 @@ import pytest
 from p2pfl.consensus.ending import Conclude
 from p2pfl.consensus.held_sums import FetchClosedSum, HoldAndReveal
 from p2pfl.errors import RemoteError
-from p2pfl.group.calls.absentees import AskIntent
-from p2pfl.group.calls.caller import GroupCaller
-from p2pfl.group.calls.departures import Departures
-from p2pfl.group.calls.incomplete import MissingCallers, SeatsMissing
-from p2pfl.group.calls.outlier_news import SittingOut
-from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.calls.step_messages import (
+from p2pfl.peer_protocol.calls.absentees import AskIntent
+from p2pfl.peer_protocol.calls.caller import GroupCaller
+from p2pfl.peer_protocol.calls.departures import Departures
+from p2pfl.peer_protocol.calls.incomplete import MissingCallers, SeatsMissing
+from p2pfl.peer_protocol.calls.outlier_news import SittingOut
+from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_messages import (
     AskLoop,
     BeginSum,
     CheckMembers,
@@ -33,13 +33,13 @@ from p2pfl.group.calls.step_messages import (
     RunRound,
     SitOut,
 )
-from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.member.admission import Admit, Admitter
-from p2pfl.group.member.forks import CommittedPast, ComparePasts, ForkWatch
-from p2pfl.group.member.index_table import IndexClaim
-from p2pfl.group.member.indexes import ClaimIndex, IndexKeeper
-from p2pfl.group.status.attendance import GroupAttendance, NoteExcuse
-from p2pfl.group.status.roll_call import GroupRollCall, NoteRoll
+from p2pfl.peer_protocol.calls.steps import StepLeader
+from p2pfl.peer_protocol.member.admission import Admit, Admitter
+from p2pfl.peer_protocol.member.forks import CommittedPast, ComparePasts, ForkWatch
+from p2pfl.peer_protocol.member.index_table import IndexClaim
+from p2pfl.peer_protocol.member.indexes import ClaimIndex, IndexKeeper
+from p2pfl.peer_protocol.status.attendance import GroupAttendance, NoteExcuse
+from p2pfl.peer_protocol.status.roll_call import GroupRollCall, NoteRoll
 from p2pfl.sums.masked.messages import Confirm, Mask, MeasureExtents, Reveal, Share
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.outliers import Excess
@@ -50,7 +50,7 @@ from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, handled_by
 from p2pfl.wire.reveals import Reveals
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 
 pytestmark = pytest.mark.slow
 ROLES = (

@@ -43,7 +43,6 @@ from p2pfl.course.status.disks import DiskReports
 from p2pfl.course.status.slow_peers import SlowPeers
 from p2pfl.course.verdict.pooling import MetricsPool
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
-from p2pfl.group.member.archive import GroupArchive
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.model_building import build_model
@@ -56,6 +55,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.relay import Relay
 from p2pfl.node.spread import spreader
+from p2pfl.peer_protocol.member.archive import GroupArchive
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
 from p2pfl.rounds.election.exchange import FetchUpdate, UpdateExchange
@@ -75,16 +75,16 @@ from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop
-from p2pfl.script.star_and_ring.call_member import CallMember, StageRouter
-from p2pfl.script.star_and_ring.finished_runs import FinishedRuns
-from p2pfl.script.star_and_ring.means import MeanBook
-from p2pfl.script.star_and_ring.meeting import ScriptMeeting
-from p2pfl.script.star_and_ring.model_desk import ModelDesk
-from p2pfl.script.star_and_ring.newer_model import NewerModel
-from p2pfl.script.star_and_ring.own_report import OwnReport
-from p2pfl.script.star_and_ring.program import CourseProgram
-from p2pfl.script.star_and_ring.server_runs import Lobby
-from p2pfl.script.star_and_ring.whereabouts import Whereabouts
+from p2pfl.script.course_backend.call_member import CallMember, StageRouter
+from p2pfl.script.course_backend.finished_runs import FinishedRuns
+from p2pfl.script.course_backend.means import MeanBook
+from p2pfl.script.course_backend.meeting import ScriptMeeting
+from p2pfl.script.course_backend.model_desk import ModelDesk
+from p2pfl.script.course_backend.newer_model import NewerModel
+from p2pfl.script.course_backend.own_report import OwnReport
+from p2pfl.script.course_backend.program import CourseProgram
+from p2pfl.script.course_backend.server_runs import Lobby
+from p2pfl.script.course_backend.whereabouts import Whereabouts
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.studies.runners.script_jobs import ScriptJobs
@@ -134,17 +134,17 @@ OF_EVERY_HOST = (
     ScriptMeeting,
     Whereabouts,
 )
-OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see script/star_and_ring/test_cheating.py
+OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see script/course_backend/test_cheating.py
 OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk, NewerModel)  # see that file and test_recovery.py beside it
-OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see script/star_and_ring/test_ends.py
+OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see script/course_backend/test_ends.py
 OF_A_NEW_LOOP = (FirstComparison,)  # only for members; see script/backend/test_first_comparison.py
 OF_A_STOPPED_RUN = (RunStop,)  # only for members; see script/backend/test_run_stop.py
 OF_A_KEPT_ROUND = (BestModels,)  # only for members; see script/loop/test_best_round.py
-OF_LATE_SITES = (LateSites,)  # only for members and the leader; see script/star_and_ring/test_late_sites.py
+OF_LATE_SITES = (LateSites,)  # only for members and the leader; see script/course_backend/test_late_sites.py
 OF_A_RELAY = (RelayNode,)
 # They read no rows; see studies.
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, ScriptProgressBook, StoppedJobs, LinkCarrier)
-OF_A_VOTER = (Readmission, RunArchive, GroupArchive)  # for the last, see group/test_missed_ends.py
+OF_A_VOTER = (Readmission, RunArchive, GroupArchive)  # for the last, see peer_protocol/test_missed_ends.py
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see course/client/test_flower_whole.py
 OF_ONE_SITE = {

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from p2pfl import run_virtual
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 HOSTILE = '=<img src=x onerror="alert(1)">\x1b[31m[bold]/../@10'
 SPOILT = [4.0, 2.0, 1.0, 1e29, 0.5, 0.25]

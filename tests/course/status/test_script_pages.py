@@ -19,16 +19,16 @@ from aiohttp import web
 import p2pfl
 from p2pfl.cli.main import main
 from p2pfl.course.status.board import StatusBoard
-from p2pfl.group.status.board import GroupBoard
 from p2pfl.host.monitoring.routes import live_routes
 from p2pfl.host.monitoring.status import NodeStatus
+from p2pfl.peer_protocol.status.board import GroupBoard
 from p2pfl.results.status_text import status_text
 from p2pfl.script.simulation.wiring import signer_of
 from p2pfl.sim.loop import run_virtual
 from tests.course.status.browser import Browser, serving
 from tests.course.status.test_page import browser, chromium  # noqa: F401 - fixtures
 from tests.link.certificates import CERTIFICATE, KEY
-from tests.script.star_and_ring.test_joining import Star
+from tests.script.course_backend.test_joining import Star
 
 # ruff: noqa: F811 - arguments have the names of those fixtures
 pytestmark = [

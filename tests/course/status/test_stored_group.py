@@ -13,10 +13,10 @@ from p2pfl.cli.main import main
 from p2pfl.cli.view import _folders
 from p2pfl.course.status.stored_group import FolderStatus
 from p2pfl.course.status.stored_runs import answer_about
-from p2pfl.group.status.history_file import HISTORY
 from p2pfl.host.monitoring.status_file import GROUP_STATUS
+from p2pfl.peer_protocol.status.history_file import HISTORY
 from tests.course.status.group_folders import HOSTILE, SPOILT, write_runs
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 pytestmark = pytest.mark.slow
 

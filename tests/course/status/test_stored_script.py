@@ -18,10 +18,10 @@ from p2pfl.course.runs.rehearsals import REHEARSAL, Baseline, Rehearsal, Simulat
 from p2pfl.course.runs.script_folders import member_folder
 from p2pfl.course.status.stored_runs import answer_about, runs_answer
 from p2pfl.crypto.keyfile import try_to_lock
-from p2pfl.group.status.pooled import MEAN, PooledNumber
+from p2pfl.peer_protocol.status.pooled import MEAN, PooledNumber
 from p2pfl.rounds.stopping import Goal
 from tests.course.status.group_folders import HOSTILE
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 pytestmark = pytest.mark.slow
 

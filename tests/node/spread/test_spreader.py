@@ -18,8 +18,8 @@ from p2pfl.sim.register import Register
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
-from tests.group.members import all_of
 from tests.node.kit import QUIET
+from tests.peer_protocol.members import all_of
 
 HOP = 0.01
 SEATS = 11

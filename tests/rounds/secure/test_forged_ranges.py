@@ -13,8 +13,8 @@ from p2pfl.rounds.secure.cuts import admit_update
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.misfits import RangesTooSmall
-from tests.group.members import all_of
-from tests.group.test_forged_ranges import forge
+from tests.peer_protocol.members import all_of
+from tests.peer_protocol.test_forged_ranges import forge
 from tests.rounds.secure import test_totals
 from tests.rounds.secure.test_masked_client import Table
 from tests.rounds.secure.test_short_words import PEERS, slices, trained

@@ -17,7 +17,7 @@ from p2pfl.node.events import AggregationFailed, Trouble
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.server.exclusion import ClientExcluded
 from p2pfl.rounds.steering import Steering
-from p2pfl.script.star_and_ring.course import ScriptCourse
+from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.topology.families import build

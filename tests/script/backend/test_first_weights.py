@@ -14,7 +14,7 @@ from p2pfl.course.hosting.joining import first_model
 from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.script.backend.first_comparison import CompareFirst, FirstComparison
-from tests.group.members import BRIEF, Hosts
+from tests.peer_protocol.members import BRIEF, Hosts
 
 pytestmark = pytest.mark.slow
 PLACES = {"peers": {}, "star": {"topology.family": "star"}}

@@ -14,7 +14,7 @@ from p2pfl import ConfigError
 from p2pfl.errors import PolicyError
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalStateBehind
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 
 pytestmark = pytest.mark.slow
 

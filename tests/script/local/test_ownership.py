@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from p2pfl.errors import PolicyError
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 from tests.script.local.test_optimizers import Plain, outcome
 from tests.script.loop.test_skips import both, sites, succeeded
 

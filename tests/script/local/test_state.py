@@ -20,7 +20,7 @@ from p2pfl.script.local.files import LocalFiles, SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalStateBehind, LocalStateDamaged, LocalStateUnsaved
 from p2pfl.script.local.unended import StartFile
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError
-from p2pfl.group.calls.frozen import FrozenHashes
+from p2pfl.peer_protocol.calls.frozen import FrozenHashes
 from p2pfl.script.backend.models import shared_model
 from tests.script.simulation.test_scripts import outage
 

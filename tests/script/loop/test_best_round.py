@@ -10,12 +10,12 @@ import p2pfl
 from p2pfl.errors import ConfigError, RemoteError, SumLost, UserError
 from p2pfl.script.backend.best_models import BestModels, CompareBest, FetchBest
 from p2pfl.script.backend.interface import RoundMean
-from p2pfl.script.peers.loop_calls import LoopCalls
-from p2pfl.script.star_and_ring.model_desk import ModelDesk
+from p2pfl.script.course_backend.model_desk import ModelDesk
+from p2pfl.script.peer_backend.loop_calls import LoopCalls
 from p2pfl.script.stored.group_model import stored_model
-from tests.group.members import Hosts, as_after_a_kill, until
+from tests.peer_protocol.members import Hosts, as_after_a_kill, until
 from tests.script.backend.test_run_stop import ends_of, stored_values
-from tests.script.star_and_ring.embedded import SERVER, SITES, places
+from tests.script.course_backend.embedded import SERVER, SITES, places
 
 pytestmark = pytest.mark.slow
 costly = pytest.mark.costly

@@ -15,7 +15,7 @@ from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.loop.script_state import ScriptState
 from p2pfl.sums.trees.flat import FlatTree
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 pytestmark = pytest.mark.slow
 DROPPING = Policy(accept=["dropped_change"])

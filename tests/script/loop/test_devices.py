@@ -19,9 +19,9 @@ from p2pfl.script.loop.devices import ScriptDevices
 from p2pfl.script.loop.script_state import ScriptState
 from p2pfl.sums.trees.flat import FlatTree
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts
 from tests.learn.pretend_device import BACKEND, DEVICE
-from tests.script.star_and_ring.users_nodes import OnUsersNodes, new_group, run_sites
+from tests.peer_protocol.members import Hosts
+from tests.script.course_backend.users_nodes import OnUsersNodes, new_group, run_sites
 
 pytestmark = pytest.mark.slow
 SAMPLE = 4 * 256  # bytes that a probe reads at most

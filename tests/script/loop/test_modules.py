@@ -6,9 +6,9 @@ from torch import nn
 
 from p2pfl.modules import checksums
 from p2pfl.node.events import Note
-from tests.group.members import Hosts, consenting
 from tests.learn.pretend_device import DEVICE, peak_memory
 from tests.modules.wrappers import WRAPPERS
+from tests.peer_protocol.members import Hosts, consenting
 from tests.script.loop.test_rounds import by_hand, network, train
 from tests.sweeps import full
 

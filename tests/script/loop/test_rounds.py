@@ -16,16 +16,16 @@ from p2pfl import ConfigError, InvalidTree, TooFewMembers, UserError
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.errors import RoundsAbandoned
-from p2pfl.group.calls.commits import Commits
-from p2pfl.group.calls.grace import GRACE_SECONDS
-from p2pfl.group.calls.misses import MeanMissed
-from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.status.notices import LoopLeftAlone, MeanLost
 from p2pfl.node.events import Note
+from p2pfl.peer_protocol.calls.commits import Commits
+from p2pfl.peer_protocol.calls.grace import GRACE_SECONDS
+from p2pfl.peer_protocol.calls.misses import MeanMissed
+from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.steps import StepLeader
+from p2pfl.peer_protocol.status.notices import LoopLeftAlone, MeanLost
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts, consenting, once, until
+from tests.peer_protocol.members import Hosts, consenting, once, until
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]

@@ -8,8 +8,8 @@ import pytest
 import p2pfl
 from p2pfl.errors import PolicyError
 from p2pfl.script.loop.last_start import mark_ended, own_runs
-from tests.group.members import all_of, as_after_a_kill
-from tests.script.star_and_ring.embedded import SERVER, SITES, TOPOLOGIES
+from tests.peer_protocol.members import all_of, as_after_a_kill
+from tests.script.course_backend.embedded import SERVER, SITES, TOPOLOGIES
 
 pytestmark = pytest.mark.slow
 everywhere = pytest.mark.parametrize("topology", TOPOLOGIES)

@@ -6,11 +6,11 @@ import torch
 from torch import nn
 
 from p2pfl import InvalidTree, load_run
-from p2pfl.group.status.notices import ModelShared
 from p2pfl.modules import kinds
+from p2pfl.peer_protocol.status.notices import ModelShared
 from p2pfl.script.backend import models
-from tests.group.members import Hosts, consenting
 from tests.modules.quantized import adapted
+from tests.peer_protocol.members import Hosts, consenting
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow

@@ -15,14 +15,14 @@ import torch
 
 import p2pfl
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError, TooFewMembers
-from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.host.monitoring.health import HealthChanged
+from p2pfl.peer_protocol.status.notices import RoundAveraged
 from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.script.loop.skips import UpdateSkipped
 from p2pfl.script.loop.stay import ProcessEntry
-from tests.group.members import Hosts, until
-from tests.group.sites import now
-from tests.script.star_and_ring.embedded import free_addresses, places, whole_run
+from tests.peer_protocol.members import Hosts, until
+from tests.peer_protocol.sites import now
+from tests.script.course_backend.embedded import free_addresses, places, whole_run
 
 pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("topology", ["peers", "star"])

@@ -16,8 +16,8 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.script.loop.last_start import have_all_ended, mark_ended
 from p2pfl.script.loop.starts import ScriptStarts
 from p2pfl.script.loop.stay import ProcessEntry
-from tests.group.members import as_after_a_kill
-from tests.script.star_and_ring.gate.kit import TOPOLOGIES
+from tests.peer_protocol.members import as_after_a_kill
+from tests.script.course_backend.gate.kit import TOPOLOGIES
 
 
 class Project:

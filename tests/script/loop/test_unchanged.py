@@ -8,11 +8,11 @@ import pytest
 
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import SumLost
-from p2pfl.group.calls.step_maker import StepRetried
+from p2pfl.peer_protocol.calls.step_maker import StepRetried
 from p2pfl.sums.misfits import RangesTooSmall
 from p2pfl.sums.sliced import pieces, slicing
-from tests.group.members import Hosts
-from tests.group.test_forged_ranges import forge
+from tests.peer_protocol.members import Hosts
+from tests.peer_protocol.test_forged_ranges import forge
 
 pytestmark = pytest.mark.slow
 SIZE = 30_000

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from p2pfl import run_virtual
 from p2pfl.sums.trees.flat import FlatTree
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 
 def arrays_stay_so():

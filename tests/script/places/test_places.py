@@ -15,8 +15,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.script.places.placing import placed
 from p2pfl.script.places.variables import HostSettings
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of, as_after_a_kill, consenting
 from tests.manual.ways_in import free_addresses
+from tests.peer_protocol.members import Hosts, all_of, as_after_a_kill, consenting
 
 pytestmark = pytest.mark.slow
 

@@ -30,8 +30,8 @@ from torch.distributed.tensor import DTensor
 from p2pfl import Group, InvalidTree, RankLost, SumLost, UserError
 from p2pfl.errors import PolicyError
 from p2pfl.modules import meeting
-from p2pfl.script.peers.program import Program
-from tests.group.members import once, until
+from p2pfl.script.peer_backend.program import Program
+from tests.peer_protocol.members import once, until
 
 RANK = int(os.environ["RANK"])
 SITE = RANK // 2

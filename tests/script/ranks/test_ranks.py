@@ -9,7 +9,7 @@ from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
-GROUP = ("p2pfl.script.group", "p2pfl.group.member.own_node", "p2pfl.group.status.pages")
+GROUP = ("p2pfl.script.group", "p2pfl.peer_protocol.member.own_node", "p2pfl.peer_protocol.status.pages")
 
 
 @pytest.mark.costly

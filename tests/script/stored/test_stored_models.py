@@ -14,12 +14,12 @@ from torch.distributed.checkpoint.state_dict import set_model_state_dict
 
 from p2pfl import ConfigError, load_run
 from p2pfl.cli.main import main
-from p2pfl.group.calls.results import GroupState
-from p2pfl.group.member.stored_runs import StoredGroupRun
 from p2pfl.journal.held import HeldFiles
+from p2pfl.peer_protocol.calls.results import GroupState
+from p2pfl.peer_protocol.member.stored_runs import StoredGroupRun
 from p2pfl.script.stored.group_model import stored_model
-from tests.group.folders import LARGE, counting, finished, round_of
-from tests.group.members import Hosts, until
+from tests.peer_protocol.folders import LARGE, counting, finished, round_of
+from tests.peer_protocol.members import Hosts, until
 from tests.releases.kit import FIFTH, SIXTH, unpacked
 from tests.releases.test_loops import expected
 

@@ -17,7 +17,7 @@ from p2pfl.studies.runners import script_child
 from p2pfl.studies.scripts.published_runs import publish_runs
 from p2pfl.studies.trainings.plan import CHILD, FINISHED, PLAN, PUBLISHED, ScriptPlan
 from p2pfl.studies.trainings.script_project import ScriptProject, digest_of_file
-from tests.group.members import Hosts, until
+from tests.peer_protocol.members import Hosts, until
 from tests.script.backend.test_run_stop import script as spoiling
 from tests.studies.kit import SITES, signer_of
 

@@ -12,7 +12,7 @@ import p2pfl
 from p2pfl.cli.main import main
 from p2pfl.course.runs.reservation import reserved
 from p2pfl.errors import JournalError, P2pflError
-from p2pfl.group.member.pruning import prune_run
+from p2pfl.peer_protocol.member.pruning import prune_run
 from p2pfl.studies.trainings.plan import UNPRUNED
 from tests.studies.kit import SITES
 from tests.studies.scripts.kit import ScriptSites, list_script

@@ -10,8 +10,8 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import CourseError, RemoteError
-from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.node.events import Event
+from p2pfl.peer_protocol.status.notices import RoundAveraged
 from p2pfl.studies.jobs.script_request import ScriptRequest
 from p2pfl.studies.runners.stopped_jobs import PublishRun
 from p2pfl.studies.scripts import run_warnings

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from p2pfl.course.progress.words import measured
 from p2pfl.course.status.facts import CourseFacts
-from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node
+from p2pfl.peer_protocol.status.census import PeerCensus
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 
 __all__ = ["PeerLines"]

@@ -143,7 +143,7 @@ class NodeProcess:
         """An embedded node logs its events at their own levels, so its narrator only writes log.txt."""
         if not isinstance(self.display, LoggedDisplay):
             return self.display
-        from p2pfl.group.member.quiet_log import QuietLog  # noqa: PLC0415 - loads the consensus
+        from p2pfl.peer_protocol.member.quiet_log import QuietLog  # noqa: PLC0415 - loads the consensus
 
         self.node.observe(QuietLog(self.node, self._options.peers, lambda: self.node.seat is not None))
         silent = Display(as_json=False, total=0, quiet=True)

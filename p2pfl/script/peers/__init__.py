@@ -1,1 +1,0 @@
-"""The back end among peers: turns a script's calls and rounds into those of the protocol in group/."""

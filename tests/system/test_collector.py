@@ -1,12 +1,10 @@
-"""The search for instances disturbs no thread, and a script's quick exit loses nothing."""
+"""The search for instances disturbs no thread, and a script of a command exits as any program does."""
 
 import gc
-import gzip
 import os
 import subprocess
 import sys
 import threading
-from importlib.machinery import PathFinder
 
 import pytest
 
@@ -14,15 +12,11 @@ from p2pfl.script.places.start_up import loop_environment
 from p2pfl.system.collector import instances_of
 
 SCRIPT = """
-import atexit, gc, gzip, os, sqlite3
-atexit.register(lambda: print(gc.get_freeze_count() > 0))
+import atexit, gc
+atexit.register(lambda: print(gc.get_freeze_count()))
+before = gc.get_threshold()
 import p2pfl
-
-class Holder:
-    pass
-
-held = Holder()
-held.cycle = held
+print(gc.get_threshold() > before)
 """
 
 
@@ -75,51 +69,9 @@ def test_another_thread_can_fill_a_tuple_during_the_search():
     assert not errors
 
 
-def is_exit_quick(folder, code, variables):
-    (folder / "train.py").write_text(SCRIPT + code)
-    printed = subprocess.check_output([sys.executable, "train.py"], cwd=folder, env=os.environ | variables, text=True)
-    return printed == "True\n"
-
-
 @pytest.mark.slow
-def test_only_a_script_of_a_command_exits_quickly(tmp_path):
-    assert is_exit_quick(tmp_path, "", loop_environment())
-    assert not is_exit_quick(tmp_path, "", {})
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("code", "read"),
-    [
-        ("held.file = open('log', 'w'); held.file.write('last'); del held.cycle", bytes),
-        ("log = gzip.open('log', 'wb'); log.write(b'last')", gzip.decompress),
-        ("Holder.__del__ = lambda _, open=open: open('log', 'wb', 0).write(b'last')", bytes),
-    ],
-)
-def test_finalizers_still_save_their_data(tmp_path, code, read):
-    assert not is_exit_quick(tmp_path, code, loop_environment())
-    assert read((tmp_path / "log").read_bytes()) == b"last"
-
-
-@pytest.mark.slow
-def test_a_quick_exit_still_empties_the_script(tmp_path):
-    code = "def wait(make=os.mkdir):\n try: yield\n finally: make('closed')\nnext(waiting := wait())"
-    assert is_exit_quick(tmp_path, code, loop_environment())
-    assert (tmp_path / "closed").exists()
-
-
-@pytest.mark.slow
-def test_an_open_database_is_closed(tmp_path):
-    code = "db = sqlite3.connect('db'); db.executescript('pragma journal_mode=wal; create table t(x)')"
-    assert not is_exit_quick(tmp_path, code, loop_environment())
-    assert [each.name for each in tmp_path.glob("db*")] == ["db"]
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not PathFinder.find_spec("triton"), reason="Triton comes only with torch for CUDA")
-def test_a_quick_exit_prints_the_last_errors_of_a_script_and_no_leaks_of_triton(tmp_path, capfd):
-    code = "import triton\ndef wait():\n try: yield\n finally: 1 / 0\nnext(waiting := wait())"
-    assert is_exit_quick(tmp_path, code, loop_environment())
-    printed = capfd.readouterr().err
-    assert "ZeroDivisionError" in printed
-    assert "leak" not in printed
+@pytest.mark.parametrize("is_by_command", [True, False])
+def test_a_script_of_a_command_collects_less_and_hides_nothing_from_its_exit(is_by_command):
+    variables = loop_environment() if is_by_command else {}
+    printed = subprocess.check_output([sys.executable, "-c", SCRIPT], env=os.environ | variables, text=True)
+    assert printed.split() == [str(is_by_command), "0"]

@@ -8,7 +8,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.modules.optimizer_state import step_scheduler
+from p2pfl.script.local.optimizer_state import step_scheduler
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -7,10 +7,10 @@ from typing import Any
 
 import torch
 
+from p2pfl.integrations.examples import ExampleCounter
 from p2pfl.integrations.lightning_progress import library_of, replace_attribute
 from p2pfl.integrations.metrics import Measured
-from p2pfl.modules.examples import ExampleCounter
-from p2pfl.modules.torch_metrics import has_summed_states, named_states, with_states
+from p2pfl.sums.trees.torch_metrics import has_summed_states, named_states, with_states
 
 __all__ = ["RoundMetrics", "has_validation_rows", "over_ranks"]
 

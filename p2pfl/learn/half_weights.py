@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.learn.seeded import seeded
+from p2pfl.learn.tasks.autocast import AutocastForward
 from p2pfl.learn.tensor_kinds import HALF_TYPES, exchanged, tensors_of, undone, widen
-from p2pfl.modules.autocast import AutocastForward
 from p2pfl.modules.names import bare
 from p2pfl.modules.pytrees import tree_any_only, tree_map_only
 

@@ -1,1 +1,1 @@
-"""The adapter between a user's torch module and p2pfl. It knows torch, and nothing of groups or courses."""
+"""Reads and writes the tensors of a user's torch module. It knows nothing of groups or courses."""

@@ -14,7 +14,6 @@ from typing import Any, Self
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.launched import Launched
 from p2pfl.host.token_file import MonitorOptions
-from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.outlasting import outlast_cancellations
@@ -34,6 +33,7 @@ from p2pfl.script.places.placing import placed
 from p2pfl.script.places.simulated import GroupThread, simulated_host
 from p2pfl.sums.trees.walk import walk
 from p2pfl.system.forks import abandon
+from p2pfl.system.launcher import has_other_ranks
 from p2pfl.system.main_guard import require_main_guard
 
 __all__ = ["BlockingGroup", "Group"]

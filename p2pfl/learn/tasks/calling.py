@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from p2pfl.data.dataset import Batch
 from p2pfl.data.stores.fields import MASK
 from p2pfl.errors import ConfigError, needs_package
-from p2pfl.modules.autocast import AutocastForward
+from p2pfl.learn.tasks.autocast import AutocastForward
 from p2pfl.modules.names import bare
 from p2pfl.system.declarations import signature_of
 

@@ -18,7 +18,6 @@ from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
-from p2pfl.modules.launch import is_later_rank
 from p2pfl.node.credentials.security import FolderIdentity
 from p2pfl.node.guests import guest_of
 from p2pfl.node.naming import short_address
@@ -35,6 +34,7 @@ from p2pfl.sums.absence_rule import RelatedRuns
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.system.launcher import is_later_rank
 from p2pfl.text import joined
 from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals

@@ -5,11 +5,11 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 
-from p2pfl.modules.torch_metrics import is_metric_state
 from p2pfl.node.node import Node
 from p2pfl.peer_protocol.calls.identity import CallId
 from p2pfl.peer_protocol.status.pooled import MEAN, HistoryIncomplete
 from p2pfl.sums.trees.layout import TreeLayout, values_of
+from p2pfl.sums.trees.torch_metrics import is_metric_state
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["NumberNames", "numbers_in"]

@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, InvalidTree
-from p2pfl.modules.torch_metrics import is_metric, named_states, with_states
 from p2pfl.peer_protocol.calls.identity import Operation
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.counts import MOST_RATIOS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout
 from p2pfl.sums.trees.numbers import widened
+from p2pfl.sums.trees.torch_metrics import is_metric, named_states, with_states
 from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.trees.walk import TreeNode, walk
 from p2pfl.system.offload import offload

@@ -11,7 +11,6 @@ from p2pfl.course.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.errors import ConfigError, PolicyError, UserError, require
 from p2pfl.host.launched import Launched, coordinator_name
 from p2pfl.host.own_port import announce_as_listed
-from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.peer_protocol.member.options import GroupOptions
@@ -30,6 +29,7 @@ from p2pfl.script.course_backend.record import upgrade_runs
 from p2pfl.script.course_backend.seat import ScriptSeat, at_home
 from p2pfl.script.loop.stay import ProcessEntry
 from p2pfl.sums.narrow import WIDE_BITS
+from p2pfl.system.launcher import has_other_ranks
 
 __all__ = ["CourseEntry"]
 

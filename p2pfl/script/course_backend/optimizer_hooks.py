@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 from p2pfl.compute.array_functions import Correction
 from p2pfl.learn.training.corrected import MeasuredSteps
-from p2pfl.modules.launch import has_other_ranks
 from p2pfl.rounds.steering import Steering, WatchedSteps
 from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.script.course_backend.trainings import OptimizerAsks
+from p2pfl.system.launcher import has_other_ranks
 
 __all__ = ["OptimizerHooks"]
 

@@ -16,7 +16,7 @@ from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Folder
 
 if TYPE_CHECKING:
-    from p2pfl.modules.optimizer_state import OptimizerState
+    from p2pfl.script.local.optimizer_state import OptimizerState
 
 __all__ = ["FirstSteps"]
 

@@ -22,7 +22,7 @@ from p2pfl.text import joined
 from p2pfl.wire.arrays import is_array, is_torch
 
 if TYPE_CHECKING:
-    from p2pfl.modules.optimizers import FoundOptimizers, LoopTensors
+    from p2pfl.script.local.optimizers import FoundOptimizers, LoopTensors
 
 __all__ = ["CallbackStates", "LocalObjects", "WaitingState"]
 
@@ -94,7 +94,7 @@ class LocalObjects:
 
     def find(self, model: LoopTensors) -> None:
         """Add the torch optimizers of the loop; see `FoundOptimizers`."""
-        from p2pfl.modules.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
+        from p2pfl.script.local.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
 
         self.found = FoundOptimizers(model, list(_members(self.named, set())))
         self._objects = [each for each in self.named if not self.found.covers(each)]

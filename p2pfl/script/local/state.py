@@ -20,7 +20,7 @@ from p2pfl.script.local.objects import LocalObjects
 from p2pfl.sums.trees.packing import Packer
 
 if TYPE_CHECKING:
-    from p2pfl.modules.optimizer_state import OptimizerState
+    from p2pfl.script.local.optimizer_state import OptimizerState
 
 __all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
 

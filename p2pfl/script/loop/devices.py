@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import Any
 
 from p2pfl.errors import UserError
-from p2pfl.modules.torch_metrics import is_metric
 from p2pfl.node.waits.outlasting import outlast_cancellations
+from p2pfl.sums.trees.torch_metrics import is_metric
 from p2pfl.wire.arrays import is_torch
 
 __all__ = ["ScriptDevices", "to_its_end"]

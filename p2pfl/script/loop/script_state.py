@@ -30,7 +30,7 @@ from p2pfl.system.offload import HUGE, on_thread_if
 from p2pfl.wire.arrays import is_torch
 
 if TYPE_CHECKING:
-    from p2pfl.modules.optimizer_state import OptimizerState
+    from p2pfl.script.local.optimizer_state import OptimizerState
 
 __all__ = ["ScriptState"]
 
@@ -79,8 +79,8 @@ class ScriptState:
         """Call it before the loop opens, so that the script has not yet changed their settings."""
         if self.local.found is not None or not self.needs_restoring or sys.modules.get("torch") is None:
             return
-        from p2pfl.modules.optimizers import LoopTensors  # noqa: PLC0415 - needs torch
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+        from p2pfl.script.local.optimizers import LoopTensors  # noqa: PLC0415 - needs torch
 
         leaves = walk([self.model.shared(), personal_tensors(self.local.personal())])[0]
         tensors = [leaf for _, leaf in leaves if is_torch(leaf)]

@@ -27,14 +27,14 @@ from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
 if TYPE_CHECKING:
-    from p2pfl.modules.ranks import Ranks
+    from p2pfl.script.ranks.job import Ranks
 
 __all__ = ["RankEntry", "ranks_of"]
 
 
 async def ranks_of(options: GroupOptions) -> Ranks | None:
     """The ranks that enter a group with the same place as this one; None if it is a member by itself."""
-    from p2pfl.modules.meeting import meet_ranks  # noqa: PLC0415 - needs torch
+    from p2pfl.script.ranks.meeting import meet_ranks  # noqa: PLC0415 - needs torch
 
     place = options.peers, options.listen, options.advertise, str(options.folder), options.run
     cancelled = threading.Event()

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree, UserError
-from p2pfl.modules.torch_metrics import is_metric_state
 from p2pfl.sums.trees.flat import FlatTree, read_leaves
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
+from p2pfl.sums.trees.torch_metrics import is_metric_state
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import bytes_of, to_torch
 from p2pfl.wire.tensor import TensorSpec
 
 if TYPE_CHECKING:
-    from p2pfl.modules.ranks import Ranks
     from p2pfl.modules.shards import TensorPart
+    from p2pfl.script.ranks.job import Ranks
 
 __all__ = ["SplitTree"]
 

@@ -17,8 +17,8 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
 if TYPE_CHECKING:
-    from p2pfl.modules.copies import RankCopies
-    from p2pfl.modules.ranks import Ranks
+    from p2pfl.script.ranks.copies import RankCopies
+    from p2pfl.script.ranks.job import Ranks
 
 __all__ = ["MemberFacts", "SiteVoice", "seen_through"]
 
@@ -109,7 +109,7 @@ class SiteVoice:
 
     def copies(self) -> RankCopies:
         """New checks of the ranks' copies. They run on any thread, and the next `spoken` raises their stop."""
-        from p2pfl.modules.copies import RankCopies  # noqa: PLC0415 - needs torch
+        from p2pfl.script.ranks.copies import RankCopies  # noqa: PLC0415 - needs torch
 
         return RankCopies(self.ranks, lambda note: self._loop.call_soon_threadsafe(self._note, note), self._stop)
 

@@ -27,8 +27,9 @@ _Import = tuple[str, list[str]]  # a module, and the names that are imported fro
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
 _OF_ANY_GROUP = ("numpy.random", "p2pfl.script.group")
 _OF_TORCH = (
-    "p2pfl.modules.checksums", "p2pfl.modules.followers", "p2pfl.modules.kinds", "p2pfl.modules.optimizers",
-    "p2pfl.modules.personal", "p2pfl.modules.probe", "p2pfl.modules.tensor_facts", "p2pfl.privacy.record_budget",
+    "p2pfl.modules.checksums", "p2pfl.script.stop_checks.watching.followers", "p2pfl.modules.kinds",
+    "p2pfl.script.local.optimizers", "p2pfl.modules.personal", "p2pfl.script.stop_checks.watching.probe",
+    "p2pfl.modules.tensor_facts", "p2pfl.privacy.record_budget",
     "torch._dynamo",  # any optimizer loads it
 )  # fmt: skip
 

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.modules.trail import Sample
 from p2pfl.script.stop_checks.interface import Stops
+from p2pfl.script.stop_checks.watching.trail import Sample
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, named_statistics, values_of
 
 __all__ = ["LargeUpdateCheck", "MeanShare"]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.script.stop_checks.interface import Stops
 
 if TYPE_CHECKING:
-    from p2pfl.modules.followers import LocalAverage
+    from p2pfl.script.stop_checks.watching.followers import LocalAverage
 
 __all__ = ["LocalAverageCheck"]
 
@@ -20,7 +20,7 @@ class LocalAverageCheck:
         self._shared = shared
         self._averages: list[LocalAverage] = []
         if copies:
-            from p2pfl.modules.followers import LocalAverage  # noqa: PLC0415 - needs torch
+            from p2pfl.script.stop_checks.watching.followers import LocalAverage  # noqa: PLC0415 - needs torch
 
             self._averages = [LocalAverage(each) for each in copies]
 

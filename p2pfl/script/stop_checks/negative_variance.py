@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
-from p2pfl.modules.variances import NamedValues, VarianceWatch, is_named_variance
 from p2pfl.node.events import Note
 from p2pfl.script.stop_checks.interface import Stops
+from p2pfl.script.stop_checks.watching.variances import NamedValues, VarianceWatch, is_named_variance
 from p2pfl.sums.narrow import WIDE_BITS, is_narrow
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, values_of
 from p2pfl.text import joined

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.modules.load_watch import TrainingFacts
-from p2pfl.modules.trail import FEWEST, Sample
 from p2pfl.script.stop_checks.interface import Stops
+from p2pfl.script.stop_checks.watching.load_watch import TrainingFacts
+from p2pfl.script.stop_checks.watching.trail import FEWEST, Sample
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, values_of
 
 __all__ = ["OwnWeightsCheck"]

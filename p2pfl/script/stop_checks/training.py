@@ -8,7 +8,6 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl.modules.load_watch import TrainingFacts
 from p2pfl.node.node import Node
 from p2pfl.script.stop_checks.interface import Stops
 from p2pfl.script.stop_checks.large_update import LargeUpdateCheck, MeanShare
@@ -16,6 +15,7 @@ from p2pfl.script.stop_checks.mixed_masks import MaskCheck
 from p2pfl.script.stop_checks.negative_variance import VarianceCheck
 from p2pfl.script.stop_checks.own_weights import OwnWeightsCheck
 from p2pfl.script.stop_checks.untrained_model import UntrainedCheck
+from p2pfl.script.stop_checks.watching.load_watch import TrainingFacts
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 
 __all__ = ["TrainingChecks"]

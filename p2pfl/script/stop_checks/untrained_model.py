@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from p2pfl.modules.load_watch import TrainingFacts
 from p2pfl.node.events import Note
 from p2pfl.script.stop_checks.interface import Stops
+from p2pfl.script.stop_checks.watching.load_watch import TrainingFacts
 
 __all__ = ["UntrainedCheck"]
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree
-from p2pfl.modules.torch_metrics import is_metric
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
+from p2pfl.sums.trees.torch_metrics import is_metric
 from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import UnfitArrayError, bytes_of, can_hold, is_sharded, is_torch, spec_of, tensor_over, to_torch

@@ -12,11 +12,11 @@ from torch import nn
 from p2pfl import Group
 from p2pfl.errors import PolicyError
 from p2pfl.modules.checksums import FrozenChecksums, checksums_of
-from p2pfl.modules.probe import TensorProbe
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.loop.devices import ScriptDevices
 from p2pfl.script.loop.script_state import ScriptState
+from p2pfl.script.stop_checks.watching.probe import TensorProbe
 from p2pfl.sums.trees.flat import FlatTree
 from tests.end_to_end.process import free_port
 from tests.learn.pretend_device import BACKEND, DEVICE

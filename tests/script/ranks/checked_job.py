@@ -26,8 +26,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from p2pfl import ConfigError, Group, InvalidTree, RankLost
 from p2pfl.errors import PolicyError
-from p2pfl.modules import meeting
 from p2pfl.modules.shards import write_parts
+from p2pfl.script.ranks import meeting
 
 RANK = int(os.environ["RANK"])
 HOSTS = sys.argv[1:]

@@ -29,8 +29,8 @@ from torch.distributed.tensor import DTensor
 
 from p2pfl import Group, InvalidTree, RankLost, SumLost, UserError
 from p2pfl.errors import PolicyError
-from p2pfl.modules import meeting
 from p2pfl.script.peer_backend.program import Program
+from p2pfl.script.ranks import meeting
 from tests.peer_protocol.members import once, until
 
 RANK = int(os.environ["RANK"])

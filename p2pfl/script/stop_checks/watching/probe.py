@@ -13,10 +13,10 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
-from p2pfl.modules.beginning import Beginning
 from p2pfl.modules.mover import is_ordinary
 from p2pfl.modules.shards import local_part
-from p2pfl.modules.trail import Sample, SampledStep, Trail
+from p2pfl.script.stop_checks.watching.beginning import Beginning
+from p2pfl.script.stop_checks.watching.trail import Sample, SampledStep, Trail
 
 __all__ = ["TensorProbe"]
 

@@ -11,9 +11,9 @@ from torch import nn
 from torch.optim import ASGD, LBFGS, SGD, Adam
 
 from p2pfl import PolicyError
-from p2pfl.modules.load_watch import LoadWatch, TrainingFacts
-from tests.modules import optimizers as ways
+from p2pfl.script.stop_checks.watching.load_watch import LoadWatch, TrainingFacts
 from tests.peer_protocol.members import Hosts
+from tests.script.stop_checks import optimizers as ways
 
 pytestmark = pytest.mark.slow
 

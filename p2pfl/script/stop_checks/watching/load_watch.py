@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pfl.modules.probe import TensorProbe
+    from p2pfl.script.stop_checks.watching.probe import TensorProbe
 
 __all__ = ["LoadWatch", "TrainingFacts"]
 
@@ -145,7 +145,7 @@ class LoadWatch:
         self._probes = {}
 
     def _renew(self, tensors: Mapping[str, Tensor]) -> None:
-        from p2pfl.modules.probe import TensorProbe  # noqa: PLC0415 - needs torch
+        from p2pfl.script.stop_checks.watching.probe import TensorProbe  # noqa: PLC0415 - needs torch
 
         if self._is_closed:
             return

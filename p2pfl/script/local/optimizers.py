@@ -18,10 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
-from p2pfl.modules.optimizer_search import instances, is_hidden, is_optimizer, schedulers_of
-from p2pfl.modules.optimizer_state import OptimizerState
-from p2pfl.modules.scalers import OwnScaler
 from p2pfl.modules.stateful import is_scheduler
+from p2pfl.script.local.optimizer_search import instances, is_hidden, is_optimizer, schedulers_of
+from p2pfl.script.local.optimizer_state import OptimizerState
+from p2pfl.script.local.scalers import OwnScaler
 
 __all__ = ["FoundOptimizers", "LoopTensors"]
 

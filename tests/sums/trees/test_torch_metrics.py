@@ -9,7 +9,7 @@ import torch
 
 import p2pfl
 from p2pfl.errors import InvalidTree
-from p2pfl.modules.torch_metrics import has_summed_states, is_metric, named_states, with_states
+from p2pfl.sums.trees.torch_metrics import has_summed_states, is_metric, named_states, with_states
 from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 from tests.script.test_pooled_values import simulate, train_once

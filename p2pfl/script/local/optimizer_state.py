@@ -15,9 +15,9 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
-from p2pfl.modules.outside_buffers import OutsideBuffers
 from p2pfl.modules.same_memory import same_memory
 from p2pfl.modules.shards import local_part
+from p2pfl.script.local.outside_buffers import OutsideBuffers
 
 __all__ = ["OptimizerState", "step_scheduler", "text_of"]
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.modules.trail import SampledStep, Trail
+from p2pfl.script.stop_checks.watching.trail import SampledStep, Trail
 
 OLD, STEP, NOISE = np.random.default_rng(0).normal(size=(3, 32)) * [[1], [0.01], [0.01]]
 

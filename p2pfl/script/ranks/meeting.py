@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from p2pfl.errors import CallCancelled, RankLost, UserError
 from p2pfl.modules.internals import call_internal
-from p2pfl.modules.launch import has_other_ranks
-from p2pfl.modules.ranks import LONGEST_DAYS, Ranks
+from p2pfl.script.ranks.job import LONGEST_DAYS, Ranks
+from p2pfl.system.launcher import has_other_ranks
 from p2pfl.text import log_note
 
 __all__ = ["meet_ranks"]

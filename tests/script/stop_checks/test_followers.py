@@ -7,9 +7,9 @@ import pytest
 from torch import nn
 
 import p2pfl
-from p2pfl.modules import followers
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import shared_model
+from p2pfl.script.stop_checks.watching import followers
 from tests.peer_protocol.members import Hosts
 from tests.script.course_backend.stars import star
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.modules.trail import FEWEST, ROUNDING, Sample
+from p2pfl.script.stop_checks.watching.trail import FEWEST, ROUNDING, Sample
 
 __all__ = ["Beginning"]
 

@@ -8,7 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from p2pfl.modules.optimizer_state import text_of
+from p2pfl.script.local.optimizer_state import text_of
 
 __all__ = ["instances", "is_hidden", "is_optimizer", "schedulers_of"]
 

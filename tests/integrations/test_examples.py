@@ -7,7 +7,7 @@ import torch
 from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader
 
-from p2pfl.modules.examples import ExampleCounter
+from p2pfl.integrations.examples import ExampleCounter
 
 ROWS = [(torch.zeros(3, 4, 4), "a text")] * 19
 BUCKETS = [range(2), range(2, 7), range(7, 19)]

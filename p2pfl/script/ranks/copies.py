@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
 from p2pfl.modules.names import named_tensors
-from p2pfl.modules.ranks import Ranks
 from p2pfl.modules.shards import TensorPart
+from p2pfl.script.ranks.job import Ranks
 from p2pfl.wire.arrays import bytes_of, is_sharded
 
 __all__ = ["RankCopies"]

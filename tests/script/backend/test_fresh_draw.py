@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.modules.fresh_draw import fresh_draws
+from p2pfl.script.backend.fresh_draw import fresh_draws
 
 pytestmark = pytest.mark.slow
 

@@ -209,28 +209,17 @@ async def test_the_first_listed_host_of_a_star_can_be_its_server_and_train_too(t
 
 
 @everywhere
-@pytest.mark.parametrize("own_start", ["never", "before", "at once", "later"])
-async def test_a_role_that_is_added_to_the_node_runs_once(topology, own_start):
+async def test_the_node_of_a_group_takes_handlers_and_refuses_a_task(topology):
     async def program(group):
         role = Greeter()
-        tasks = []
-        if own_start == "before":
-            tasks.append(asyncio.create_task(role.run(group.node)))
-        group.node.add(role)
-        if own_start == "later":
-            await group.sum(1)
-        if own_start in ("at once", "later"):
-            tasks.append(asyncio.create_task(role.run(group.node)))
-        await train(group)
-        for task in tasks:
-            task.cancel()
-            await asyncio.wait([task])
-            assert role.life == ["started", "cancelled"]
-        return role
+        with pytest.raises(ConfigError, match=r"Greeter\.run.*roles="):
+            group.node.add(role)
+        assert role not in group.node.roles
+        group.node.add(Stuck())
+        return await train(group)
 
     async with places("memory") as where:
-        roles = await whole_run(where, topology, program)
-    assert [(role.life, "run" in vars(role)) for role in roles] == [(["started", "cancelled"], False)] * SITES
+        assert await whole_run(where, topology, program) == ALL_FINAL
 
 
 @everywhere

@@ -109,7 +109,7 @@ async def cancelled_at(topology, victim, step, cancellations):
         own = asyncio.create_task(victims_life())
         await asyncio.wait([own])
         assert own.cancelled() if is_hit else own.result() is None
-        assert not where.nodes[victim].runs and where.nodes[victim].keeper is None
+        assert not where.nodes[victim].runs and not where.nodes[victim].is_in_group
         for task in others:
             task.cancel()
         await asyncio.wait(others)

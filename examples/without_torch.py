@@ -27,7 +27,7 @@ COURSE = """
 name = "fedavg"
 rounds = 12
 [topology]
-n = 3
+n = 3 # the server and 2 sites
 [data]
 source = "test.npz"
 [partition]

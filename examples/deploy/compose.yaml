@@ -42,7 +42,7 @@ x-node: &node
     - no-new-privileges:true
 
 services:
-  # Makes the network's key, once. Between machines it is copied by a safe way instead.
+  # Makes the network's key, once. Between real hosts, copy it by a safe way instead.
   key:
     build:
       context: ../..

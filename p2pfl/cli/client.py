@@ -47,7 +47,7 @@ class ClientOptions:
     """Your training function, as package.module:function or ./file.py:function. docs/reference/courses.md
     describes its arguments."""
     score: str = ""
-    """Your evaluation function, for courses whose clients evaluate. It takes the arrays of a model, and returns loss,
+    """Your evaluation function, for courses whose sites evaluate. It takes the arrays of a model, and returns loss,
     accuracy and number of examples."""
     flower: Flat[FlowerOptions] = field(default_factory=FlowerOptions)
     node: Flat[SiteOptions] = field(default_factory=SiteOptions)

@@ -56,7 +56,7 @@ class ReportOptions(GoalOptions):
     """Compare runs by the results in their folders: quality, speed and cost."""
 
     runs: Positional[tuple[Path, ...]]
-    """The folders of runs, such as runs/NAME. That of a member stands for its runs, and a sweep's for its methods."""
+    """The folders of runs, such as runs/NAME. That of a site stands for its runs, and a sweep's for its methods."""
     tolerance: float = _TOLERANCE
     """Without --target, a run has converged when it is so close to its best value."""
     html: bool | Path = False

@@ -63,7 +63,7 @@ class RunsOptions:
     names: Positional[tuple[str, ...]] = ()
     """Only the runs with these names."""
     runs: Path = Path("runs")
-    """The folder with the runs, or that of a group's member or of a script's server."""
+    """The folder with the runs, or that of a script's site or server."""
     older_than: float | None = None
     """Only runs that have not changed for so many days."""
     keep: int | None = None

@@ -25,7 +25,7 @@ __all__ = ["ServeOptions", "serve_command"]
 _HELP = HelpPage(
     "data name listen advertise relay verbose json",
     "p2pfl serve [INVITATION]",
-    "Stay online, and answer the jobs of studies under the rules in site.toml. The first member starts without an "
+    "Stay online, and answer the jobs of studies under the rules in site.toml. The first site starts without an "
     "invitation, and admits each other one with `p2pfl invite --name NAME`. The same command resumes.",
 )
 

@@ -60,10 +60,10 @@ _REFUSALS: dict[int, str] = {
 
 @dataclass(frozen=True, slots=True)
 class StatusOptions:
-    """Show how a run stands: its round, members and their links, accuracy, traffic, privacy, disk and memory."""
+    """Show how a run stands: its round, sites and their links, accuracy, traffic, privacy, disk and memory."""
 
     target: Positional[str] = ""
-    """The address of a node, such as :7700, a run folder, or the folder of a group's member; by default the run that
+    """The address of a node, such as :7700, a run folder, or the folder of a script's site; by default the run that
     was written last, in --runs or in a site's folder here."""
     watch: bool = False
     """Update every second, until the run has finished."""

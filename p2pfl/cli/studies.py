@@ -41,10 +41,10 @@ class ServiceOptions:
 
 @dataclass(frozen=True, slots=True)
 class SitesOptions(ServiceOptions):
-    """List the members of this site's federation: who is online, with which data and rules."""
+    """List the sites and analysts of this federation: who is online, with which data and rules."""
 
     files: str = field(default="", kw_only=True)
-    """The name of a script of this site: list the SHA-256 of each file that its digest covers, and no members."""
+    """The name of a script of this site: list the SHA-256 of each file that its digest covers, and no sites."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ class ViewOptions(GoalOptions):
     """Show a stored run in the browser, or compare several. The page is served until you press Ctrl-C."""
 
     runs: Positional[tuple[Path, ...]] = (Path("runs"),)
-    """The folders of runs or sweeps, a folder of runs to list, the folder of a group's member, or runs/NAME in it."""
+    """The folders of runs or sweeps, a folder of runs to list, the folder of a script's site, or runs/NAME in it."""
     listen: str = ":0"
     """The address of the page, as HOST:PORT; by default a free port for this host only."""
     browser: bool = True

@@ -24,7 +24,7 @@ class TopologySpec:
     family: str = ""
     """The family of graphs. Empty: that of the algorithm, such as star for fedavg."""
     n: int = 9
-    """Number of nodes, with the server."""
+    """The number of nodes, counting the server: a star of three sites has 4."""
     parameters: dict[str, Option] = field(default_factory=dict)
     """Parameters of the family, such as degree or seed."""
     open: bool = False

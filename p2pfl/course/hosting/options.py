@@ -57,7 +57,7 @@ class NodeOptions(SiteOptions):
     --network-key."""
     compute: ComputeOptions = field(default_factory=ComputeOptions)
     without_data: bool = False
-    """Start this node without training data. A client describes its data to it, and the clients evaluate the model."""
+    """Start this node without training data. A site describes its data to it, and the sites evaluate the model."""
     column: tuple[str, ...] = field(default=(), kw_only=True)
     """THEIRS=MINE: the name that this host's table has for a column of the course. Letter case and spaces never
     matter. THEIRS:=EXPRESSION computes it from other codes or units, as in 'kg:=pounds * 0.4536'."""

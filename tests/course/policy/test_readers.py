@@ -16,11 +16,11 @@ PAGE = re.sub(
 TABLE = PAGE.partition("| Setting | A curious")[2].partition("\n\n")[0].splitlines()[2:]
 ROWS = {cells[1].strip(): cells[2:5] for cells in (line.split("|") for line in TABLE)}
 LIMITS = {  # words of the table, and what the answer must then say
-    "the update of each client": "Records can be guessed",
+    "the update of each site": "Records can be guessed",
     "Not safe": "it can unmask one",
     "As with the `secagg` mode": "it can unmask one",
     "allow list": "only for clients with an allow list",
-    "unless all clients but one": "unless all clients but one",
+    "unless all sites but one": "unless all clients but one",
     "unless more than two thirds": "unless more than two thirds",
     "Nothing else is promised": "keeps to the protocol",
     "`colluders` nodes (1)": "no nodes work together",

@@ -217,20 +217,29 @@ def test_no_page_sends_a_user_to_a_source_file() -> None:
     )
 
 
-def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() -> None:
+def test_each_release_in_the_changelog_has_a_date() -> None:
     text = CHANGELOG.read_text("utf-8")
     releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", text, re.MULTILINE)
     assert len(releases) == text.count("\n## ") - text.partition("\n## ")[2].startswith("Unreleased\n")
     versions = [tuple(map(int, version.split("."))) for version in releases]
     assert versions == sorted(set(versions), reverse=True)
-    assert set(re.findall(r"^## .+\n\n(.*)", text, re.MULTILINE)) == {"| If you | then |"}
 
 
 @pytest.mark.smoke
-def test_the_newest_release_begins_with_what_to_type_and_has_four_further_parts() -> None:
-    newest = re.split(r"\n## (?=\d)", CHANGELOG.read_text("utf-8"))[1]
-    assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
-    assert re.findall(r"### (.+)", newest) == ["Further steps", "Breaking", "Changed results", "Added"]
+def test_the_changelog_begins_with_gains_and_then_says_what_to_type() -> None:
+    title, _, text = CHANGELOG.read_text("utf-8").split("\n## ")[1].partition("\n")
+    gains = text.partition("### ")[0].strip().splitlines()
+    parts = re.findall(r"^### (.+)", text, re.MULTILINE)
+    expected = ["What to type differently", "Changed results", "Other changes"]
+    assert all(line.startswith("- ") for line in gains)
+    if title == "Unreleased":  # It is still growing, so it may lack lines and parts.
+        assert len(gains) <= 5
+        assert parts == [part for part in expected if part in parts]
+    else:
+        assert len(gains) == 5
+        assert parts == expected
+    if expected[0] in parts:
+        assert re.search(rf"### {expected[0]}\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n", text)
 
 
 def test_reference_tables_are_current() -> None:

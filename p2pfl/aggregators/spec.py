@@ -28,13 +28,13 @@ class RobustSpec:
     of all nodes."""
     before: tuple[str, ...] = ()
     """Preparations before the rule, in this order: `nearest-neighbor-mixing`, `bucketing`, `adaptive-clipping`. With
-    the first, rules withstand much more if clients have unlike data."""
+    the first, rules withstand much more if sites have unlike data."""
     radius: float = bounded(0.0, least=0)
     """For rules that clip: the largest norm or distance of an update that is not clipped. 0: derived from the round's
     updates."""
     groups: int = bounded(0, least=0)
-    """With `course.privacy`, which hides single updates: the number of groups of clients, each of which is summed up
-    separately. The rule combines the groups' means, and one malicious client can spoil only one of them."""
+    """With `course.privacy`, which hides single updates: the number of groups of sites, each of which is summed up
+    separately. The rule combines the groups' means, and one malicious site can spoil only one of them."""
 
     def __post_init__(self) -> None:
         sentence = f"course.robust.rule is {self.rule!r}; it must be one of {', '.join(RULES)}, or ./FILE.py:FUNCTION"

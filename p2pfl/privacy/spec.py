@@ -36,8 +36,8 @@ class PrivacySpec:
 
     mode: Literal["plain", "cdp", "ldp", "ddp", "decor"] = "plain"
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
-    node adds noise to its own update. `ddp`: each client adds a share of the noise to a masked sum (secure aggregation,
-    course.privacy), and the server sees nothing else; it protects as long as no more clients collude with the server
+    node adds noise to its own update. `ddp`: each site adds a share of the noise to a masked sum (secure aggregation,
+    course.privacy), and the server sees nothing else; it protects as long as no more sites collude with the server
     than course.secagg.adversaries allows for, or one if that is less; a server that trains is one of them. `decor`: in
     gossip, noise that cancels between neighbours, plus a little more; it protects against `colluders` nodes that see
     all messages. Methods on tables have `ddp` for masked sums, and `ldp`."""
@@ -54,13 +54,13 @@ class PrivacySpec:
     """The largest epsilon of a node or a server, over all runs with the same data. It releases nothing that would
     exceed it. 0: no limit."""
     participations: int = bounded(0, least=0, below=math.inf)
-    """The largest number of rounds that a client takes part in. It rejects further ones. 0: no limit."""
+    """The largest number of rounds that a site takes part in. It rejects further ones. 0: no limit."""
     adjacency: Literal["zero-out", "replace-one"] = "zero-out"
     """The change that must stay hidden. `zero-out`: a node's update is replaced by zero; `replace-one`: by any other
     update, which needs twice the noise."""
     mechanism: Literal["independent", "tree"] = "independent"
     """With `cdp`: new noise for each round (`independent`), or noise from the nodes of a binary tree over the rounds
-    (`tree`), which is better if each client takes part in few of many rounds."""
+    (`tree`), which is better if each site takes part in few of many rounds."""
     quantile: float = bounded(0.0, least=0, below=1)
     """With `cdp`: adapts clip so that this share of the updates, such as 0.5, is not clipped. 0: clip is fixed."""
     correlated: float = bounded(10.0, least=0, below=math.inf)

@@ -31,7 +31,7 @@ class FedBabuSettings(FedPerSettings):
     layers: int = 1
     """The number of layers in the head, counted from the last."""
     finetune_epochs: int = 5
-    """Before each evaluation and at the end, each client trains body and head for so many epochs on its own
+    """Before each evaluation and at the end, each site trains body and head for so many epochs on its own
     examples.
     """
 

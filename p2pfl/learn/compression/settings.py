@@ -112,13 +112,13 @@ class UpSpec(DownSpec):
     _table: ClassVar[str] = "compress.up"
 
     feedback: bool = True
-    """Add the error of the earlier updates to each update. Clients then keep a state, and do not sleep. Needed where
+    """Add the error of the earlier updates to each update. Sites then keep a state, and do not sleep. Needed where
     compression withholds the same numbers each time, as top-k and sign do. random-k and qsgd are right in the mean, and
     learn faster without it."""
     memory: Literal["error", "ef21"] = "error"
-    """The state that feedback keeps: `error`, the compression error; or `ef21`, the server's estimate of this client's
-    update, to which the client then sends the differences. With ef21 the server builds the next model from its
-    estimates of all clients, not only of the cohort, and no update may be lost."""
+    """The state that feedback keeps: `error`, the compression error; or `ef21`, the server's estimate of this site's
+    update, to which the site then sends the differences. With ef21 the server builds the next model from its
+    estimates of all sites, not only of the cohort, and no update may be lost."""
 
     def __post_init__(self) -> None:
         DownSpec.__post_init__(self)

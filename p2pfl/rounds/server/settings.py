@@ -44,28 +44,28 @@ class FedAvgSettings:
     round_seconds: float = bounded(0.0, least=0, kw_only=True)
     """The least time from the start of one round to the start of the next; 0: no pause."""
     fraction: float = bounded(1.0, above=0, most=1)
-    """The share of the clients that takes part in a round, the cohort."""
+    """The share of the sites that takes part in a round, the cohort."""
     sampler: str = "uniform"
-    """The method to draw a cohort. `uniform`: random. `responsiveness`: by speed. `grouped`: clients of similar speed
-    together. `power-of-choice`: clients with a high loss. `oort`: by loss and speed. Or a function of your own:
+    """The method to draw a cohort. `uniform`: random. `responsiveness`: by speed. `grouped`: sites of similar speed
+    together. `power-of-choice`: sites with a high loss. `oort`: by loss and speed. Or a function of your own:
     `./mine.py:choose`.
     """
     favour: Literal["fast", "slow"] = "fast"
-    """With `responsiveness`: prefer `fast` clients, or `slow` ones, so that all send updates equally often."""
+    """With `responsiveness`: prefer `fast` sites, or `slow` ones, so that all send updates equally often."""
     candidates: float = bounded(2.0, least=1)
     """With `power-of-choice`: draw so many times the cohort as candidates, and take those with the highest loss."""
     groups: int = bounded(10, least=1)
-    """With `grouped`: the number of groups of clients with similar speed."""
+    """With `grouped`: the number of groups of sites with similar speed."""
     ask: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
-    """The facts that each client tells the sampler before it is first drawn: `examples`, their number, and `speed`, the
-    time of a training. Without them, a sampler learns both from a client's first update.
+    """The facts that each site tells the sampler before it is first drawn: `examples`, their number, and `speed`, the
+    time of a training. Without them, a sampler learns both from a site's first update.
     """
     over_selection: float = bounded(0.0, least=0)
-    """The share of additional clients that are asked, relative to the cohort."""
+    """The share of additional sites that are asked, relative to the cohort."""
     quorum: float = bounded(1.0, above=0, most=1)
     """The share of the cohort whose updates are enough. The other requests of the round are then cancelled."""
     deadline_seconds: float = bounded(0.0, least=0)
-    """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the clients have
+    """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the sites have
     answered, the others have ten times their own recent pace, and at least five minutes; among peers, one minute.
     """
     deadline: Literal["fixed", "adaptive"] = field(default="fixed", kw_only=True, repr=False)
@@ -73,19 +73,19 @@ class FedAvgSettings:
     `min_clients` and the quorum, and shorten it after five good rounds.
     """
     grace_seconds: float = bounded(0.0, least=0)
-    """After the quorum is reached, the other clients of the round have this much time left."""
+    """After the quorum is reached, the other sites of the round have this much time left."""
     rejoin_seconds: float = bounded(30.0, least=0)
-    """A client that is cut off has this much time to reconnect, and is asked again; 0: the round continues
-    without it. The default is an upper limit: a peer, and a client that is often away, has less time.
+    """A site that is cut off has this much time to reconnect, and is asked again; 0: the round continues
+    without it. The default is an upper limit: a peer, and a site that is often away, has less time.
     """
     exclude_after: int = bounded(3, least=0)
-    """A client that fails in so many rounds in a row is excluded from the next one, then from the next two, four, and
+    """A site that fails in so many rounds in a row is excluded from the next one, then from the next two, four, and
     so on; 0: never.
     """
     most_examples: int = bounded(100_000_000, least=1)
     """The most examples that an update may claim. The server rejects updates that claim more."""
     weights: Weighting = "examples"
-    """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same. That is
+    """`examples`: an update counts by its site's number of examples. `equal`: all updates count the same. That is
     the default in a course file with [privacy].
     """
     coordinator: Literal["fixed", "peers", "elect"] = "fixed"
@@ -94,7 +94,7 @@ class FedAvgSettings:
     same, but seat 0 trains only with `server_trains`. `peers` is stored as `elect` with `server_trains = true`.
     """
     server_trains: bool = field(default=False, kw_only=True)
-    """The server in seat 0 has examples too, and trains on them like a client. It then counts as a client in all other
+    """The server in seat 0 has examples too, and trains on them like a site. It then counts as a site in all other
     settings.
     """
     hosts_may_set: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
@@ -102,21 +102,21 @@ class FedAvgSettings:
     `accumulate`, `batch_size`, `epochs`, `lr`, `steps` and `within_seconds`.
     """
     min_clients: int = bounded(0, least=0)
-    """Every round waits until so many clients are linked, and is repeated if it loses too many. 0: the first round
+    """Every round waits until so many sites are linked, and is repeated if it loses too many. 0: the first round
     waits for all, and later ones need one.
     """
     evaluate: Evaluators = "server"
-    """`server`: on the test examples. `clients`: each client on its examples of partition.holdout, or else on its
+    """`server`: on the test examples. `clients`: each site on its examples of partition.holdout, or else on its
     own test examples. `both`. `none`.
     """
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
     unseen: float = bounded(0.0, least=0, below=1)
-    """The share of the clients that never train. They are drawn by seed and only evaluate. Their metrics are reported
+    """The share of the sites that never train. They are drawn by seed and only evaluate. Their metrics are reported
     separately, as `unseen_accuracy` and `unseen_loss`.
     """
     finetune_epochs: int = bounded(0, least=0)
-    """Before each evaluation and at the end, each client trains its own copy of the model for so many epochs on its
+    """Before each evaluation and at the end, each site trains its own copy of the model for so many epochs on its
     examples. This training is never sent.
     """
     finetune_lr: float = bounded(0.0, least=0)
@@ -133,7 +133,7 @@ class FedAvgSettings:
     """The result of the course: the model of the `last` round, or the `best` model."""
     best_by: str = ""
     """The metric that `keep`, `patience` and `target` use: any metric that a round reports. Empty: accuracy, or loss if
-    there is no accuracy; if clients evaluate personal models, `client_accuracy` or `client_loss`.
+    there is no accuracy; if sites evaluate personal models, `client_accuracy` or `client_loss`.
     """
     best_is: Better = "auto"
     """Whether the `highest` or the `lowest` value is best; `auto`: the lowest for a loss or an error, the highest for
@@ -144,9 +144,9 @@ class FedAvgSettings:
     mean. This costs one pass over each update.
     """
     privacy: Literal["plain", "secagg", "secagg+consistency", "additive", "threshold"] = "plain"
-    """`plain`: the server sees the update of each client. `secagg`: it sees only their sum, if it follows the protocol.
+    """`plain`: the server sees the update of each site. `secagg`: it sees only their sum, if it follows the protocol.
     `secagg+consistency`: it sees only their sum even if it does not. `additive` and `threshold`: it sees only their
-    sum, with at most 16 clients; `additive` needs all of them, `threshold` tolerates the loss of a third.
+    sum, with at most 16 sites; `additive` needs all of them, `threshold` tolerates the loss of a third.
     """
     server_optimizer: OptimizerName = field(default="none", metadata=_BY_SPEC, kw_only=True, repr=False)
     """The server takes the algorithm's step as a gradient for `sgd`, `adagrad`, `adam` or `yogi`; or `none`."""

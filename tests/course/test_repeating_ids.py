@@ -88,7 +88,7 @@ def test_a_repeating_id_gets_a_note_until_it_is_the_person(name):
 @pytest.mark.smoke
 def test_tune_notes_a_repeating_id(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("p2pfl.cli.tune.TrialSearch.run", lambda self, workers: None)
+    monkeypatch.setattr("p2pfl.cli.tune.TrialSearch.run", lambda self, workers, device: None)
     visits().write_csv("visits.csv")
     data = 'data = {source = "visits.csv", label = "ill", drop = ["patient_id"]}'
     (tmp_path / "course.toml").write_text(f'course.name = "fedavg"\n{data}')

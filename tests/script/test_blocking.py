@@ -50,7 +50,7 @@ def test_it_has_all_of_a_group_with_the_same_arguments():
             continue
         if not name.startswith("_") and inspect.isfunction(member):
             blocking = signature_of(getattr(BlockingGroup, name)).parameters
-            assert blocking == signature_of(member).parameters
+            assert repr(blocking) == repr(signature_of(member).parameters)  # Each has a type variable of its own.
         elif not name.startswith("_"):
             assert isinstance(getattr(BlockingGroup, name), property)
 

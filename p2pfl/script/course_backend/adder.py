@@ -32,6 +32,7 @@ from p2pfl.script.course_backend.messages import (
     ScriptPlace,
     ScriptStage,
 )
+from p2pfl.script.course_backend.missed_end import EndWatch
 from p2pfl.script.course_backend.referee import LoopReferee
 from p2pfl.script.course_backend.results import ScriptResults, packed, unpacked
 from p2pfl.script.course_backend.whereabouts import HeardPlace, Whereabouts
@@ -91,12 +92,14 @@ class ScriptAdder:
         results: ScriptResults,
         referee: LoopReferee,
         attendance: StarAttendance,
+        missed: EndWatch,
     ) -> None:
         self._meeting = meeting
         self._places = places
         self._results = results
         self._referee = referee
         self._attendance = attendance
+        self._missed = missed
         self._node = meeting.node
         self._course = meeting.course
         self._open: dict[ScriptPlace, _OpenCall] = {}
@@ -307,6 +310,8 @@ class ScriptAdder:
 
     def _shortage(self, plan: _PlannedCall) -> CallOutcome | None:
         """The failure of a call that too few sites can make, or None while that may still change."""
+        if self._missed.is_left_behind:  # The others have stored its result, and any of them can hand that over.
+            return None
         place = plan.blank.place
         needed = f"{plan.needed} sites with a weight"
         if not are_consistent(each.told.model for each in plan.callers.values()):

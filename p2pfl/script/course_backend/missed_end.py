@@ -75,6 +75,12 @@ class EndWatch:
         has_anyone_finished = bool(self._ends) or (self._places.has_anyone_finished and not self._awaits_agreed_model)
         return has_anyone_finished and self.is_alone
 
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether the others have finished and gone before this site of gossip was done."""
+        lacks_end = not self._meeting.is_over or self._meeting.home.facts.lacks_final_model
+        return lacks_end and self._places.has_anyone_finished and self.is_alone
+
     def has_gone_on(self, peer: Peer) -> bool:
         """Whether a peer has left this run early, and is in another one now."""
         return peer in self._leavers and self._leavers[peer] is peer.active

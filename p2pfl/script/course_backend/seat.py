@@ -334,9 +334,9 @@ class ScriptSeat:
             server = BestServer(self.desk.own_model, lambda: len(self.meeting.roll.expected))
             await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), server)
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
-        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
+        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance, self.missed)
         place = replace(place_in_run(self.meeting, self.shown_folder), leader=self.places.adder)
-        late = LateSites(self.node, place, self.places.late, self.attendance.kind_of_lateness, self.places.seat_of)
+        late = LateSites(self.node, place, self._late_sites, self.attendance.kind_of_lateness, self.places.seat_of)
         for work in (self.meeting.spread, adder.serve, late.watch, self._steer, self._keep_saving):
             self.start(work)
         if self.course.has_server and self.meeting.seat:
@@ -372,6 +372,10 @@ class ScriptSeat:
             rule.leave_out([each for each in rule.stance.founders if each.startswith(options.gone)])
         self.attendance.exchange = ConsentExchange(self.node, rule, place_in_run(self.meeting, self.shown_folder))
         self.attendance.exchange.open()  # It ends with the node, which serves only this run.
+
+    def _late_sites(self) -> dict[str, str]:
+        """Sites that have finished are not late, and `p2pfl leave-out` would not help."""
+        return {} if self.missed.is_left_behind else self.places.late()
 
     async def await_company(self) -> None:
         """Wait while a site of gossip is alone. If the others have finished, `run_course` cancels the caller."""

@@ -31,7 +31,7 @@ def rows():
 def test_a_change_is_named(source, changed, named, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(TrialSearch, "run", lambda self, workers: None)
+    monkeypatch.setattr(TrialSearch, "run", lambda self, workers, device: None)
     Path("mine.py").write_text(CODE)
     Path("rows.csv").write_text("a,label\n" + "".join(f"{row / 100},{row % 2}\n" for row in range(200)))
     Path("course.toml").write_text(f'course.name = "fedavg"\ndata.source = "{source}"\nmodel.name = "./mine.py:net"')
@@ -46,7 +46,7 @@ def test_a_change_is_named(source, changed, named, tmp_path, monkeypatch, capsys
 
 def test_an_edited_helper_is_named(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TrialSearch, "run", lambda self, workers: None)
+    monkeypatch.setattr(TrialSearch, "run", lambda self, workers, device: None)
     monkeypatch.setattr("p2pfl.cli.tune.TrialWorker", lambda lock: io.StringIO())
     Path("loop.py").write_text("import tuned_helper\ndef fit(params):\n    return params * tuned_helper.RATE, 1, 0.5")
     Path("tuned_helper.py").write_text("RATE = 1")

@@ -76,6 +76,9 @@ def _judge_error(record, note):
     if plan.backup_round is not None and CANNOT_TAKE_UP in note.text:
         if "needs more than that model" in note.text and not plan.column.optimizer:
             yield Breach("a restored server stops without a cause", note)
+    elif plan.column.is_gossip and plan.column.is_masked and _FINISHED_WITHOUT in note.text:
+        if not _has_missed_the_end(record, note.site):  # after `break`, only the end of the block can raise it
+            yield Breach("a site lacks its model without a cause", note)
     elif note.site not in plan.sites:
         [start] = record.of("serves", site=note.site, start=note.start)
         if not any(fault.begin <= start.time < fault.end for fault in disks):  # a node refuses to start on a full disk

@@ -94,15 +94,17 @@ def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
 @pytest.mark.slow
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    "seed",
+    ("topology", "seed"),
     [
-        15,  # it would train on alone, since one site has left early
-        17,  # it has hung in its first training, and the others have agreed on no model
-        78,  # another site returns after the end, and finds only the one that hangs
+        ("ring", 15),  # it would train on alone, since one site has left early
+        ("ring", 17),  # it has hung in its first training, and the others have agreed on no model
+        ("ring", 78),  # another site returns after the end, and finds only the one that hangs
+        ("torus", 19),  # it would call a finished site late
+        ("torus", 24),  # it adds for itself, and would refuse a call whose result the others have stored
     ],
 )
-def test_a_hung_site_of_gossip_wakes_after_the_end(seed):
-    try_seed("ring-hangs", seed)
+def test_a_hung_site_of_gossip_wakes_after_the_end(topology, seed):
+    try_seed(f"{topology}-hangs", seed)
 
 
 @pytest.mark.slow

@@ -129,7 +129,8 @@ def test_what_is_too_wide_goes_down_instead_of_across(
 def test_the_commands_on_the_page_about_simulation_compare_two_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text = (ROOT / "docs/how-to/simulation.md").read_text(encoding="utf-8").partition("## Comparing runs\n\n")[2]
+    page = (ROOT / "docs/how-to/simulate-courses.md").read_text(encoding="utf-8")
+    text = page.partition("## Comparing runs\n\n")[2]
     monkeypatch.setenv("COLUMNS", "80")  # a column for each run
     monkeypatch.chdir(tmp_path)
     (tmp_path / "examples").symlink_to(ROOT / "examples")

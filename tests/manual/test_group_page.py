@@ -17,15 +17,17 @@ from tests.peer_protocol.members import Hosts, all_of, as_after_a_kill
 from tests.peer_protocol.test_guests import add, running
 
 pytestmark = pytest.mark.slow
-*DEFINITIONS, IN_ONE_PROCESS = blocks("docs/how-to/group.md", "python")
+*IN_A_SERVICE, IN_ONE_PROCESS = blocks("docs/how-to/group-in-a-service.md", "python")
+BEHIND_A_PROXY = blocks("docs/how-to/hosts.md", "python")[-1]
 
 
 @cache
 def page(rounds: int = 100) -> dict[str, Any]:
     names: dict[str, Any] = {}
-    pages = ("rounds", "quantization", "local-state")
-    others = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
-    program = "\n".join([*DEFINITIONS, *others]).replace("rounds(model, 100", f"rounds(model, {rounds}")
+    pages = ("group", "rounds", "missing-sites", "quantization", "local-state")
+    definitions = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
+    program = "\n".join([*definitions, *IN_A_SERVICE, BEHIND_A_PROXY])
+    program = program.replace("rounds(model, 100", f"rounds(model, {rounds}")
     exec(compile(program, "group.md", "exec", dont_inherit=True), names)
     return names
 
@@ -74,11 +76,10 @@ def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.M
 
 @pytest.mark.costly
 @pytest.mark.sockets
-@pytest.mark.parametrize("path", ["README.md", "docs/README.md"])
-def test_the_loop_of_a_first_page(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_loop_of_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
     names = {"p2pfl": p2pfl, "model": tied_model(), "train": lambda model, data: adding(1.0)(model), "load": range}
     names["__name__"] = "__main__"
-    on_this_host(monkeypatch, lambda _: exec(blocks(path, "python")[0], names), count=1)
+    on_this_host(monkeypatch, lambda _: exec(blocks("README.md", "python")[0], names), count=1)
     assert names["model"][0].weight[0, 0] == 100
 
 
@@ -160,7 +161,7 @@ async def test_a_node_counts_in_two_groups():
 
 
 def test_five_members_in_one_process(caplog: pytest.LogCaptureFixture) -> None:
-    exec(compile(IN_ONE_PROCESS, "group.md", "exec", dont_inherit=True), dict(page()))
+    exec(compile(IN_ONE_PROCESS, "group-in-a-service.md", "exec", dont_inherit=True), dict(page()))
     assert caplog.messages == []
 
 

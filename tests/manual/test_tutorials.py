@@ -68,7 +68,7 @@ def start() -> Iterator[Start]:
 @pytest.mark.smoke
 @pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
 def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
-    program, trainable, _ = blocks(MODEL, "python")
+    program, trainable = blocks(MODEL, "python")
     if only_trainable:
         program = program.replace("group.rounds(model, ROUNDS)", trainable.strip())
     Path("train.py").write_text(program.replace("ROUNDS = 100", "ROUNDS = 2"))
@@ -92,7 +92,7 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
     hosts = [address, *(f"127.0.0.1:{free_port()}" for _ in range(2))]
 
     async def host(folder: str) -> int:
-        line = blocks(MODEL, "python")[-1].replace("state", folder)
+        line = blocks("docs/how-to/hosts.md", "python")[0].replace("state", folder)
         async with eval(line, {"p2pfl": p2pfl, "HOSTS": hosts}) as group:
             assert group.invitation()
             return await group.sum(1)

@@ -52,7 +52,7 @@ def test_the_seed_of_a_script_decides_each_draw_of_its_course(draw):
 
 @pytest.mark.costly
 def test_a_course_file_gives_the_draws_of_the_option():
-    [text] = (each for each in blocks("docs/how-to/simulation.md", "toml") if "seed = 3" in each)
+    [text] = (each for each in blocks("docs/how-to/simulate-courses.md", "toml") if "seed = 3" in each)
     Path("job.toml").write_text(text)
     assert drawn({"course": "job.toml"}) == drawn({"topology.family": "regular"}, seed=3)
 

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Collection
 from enum import Enum
 from functools import cache
@@ -29,12 +30,13 @@ def is_our_class(value: object) -> bool:
 
 
 def function(name: str, value: Any) -> Entry:
-    signature = signature_of(value)
-    shown = f"{name}({_parameters(signature)})"
+    shown = f"{name}({_parameters(signature_of(value))})"
     if inspect.iscoroutinefunction(value):
         shown = f"async {shown}"
-    if signature.return_annotation not in (signature.empty, "None"):
-        shown += f" -> {signature.return_annotation}"
+    # The page shows the type as the source spells it. An evaluated one prints as `<class ...>`, or with an address.
+    returned = get_annotations(value, format=Format.STRING).get("return", "None")
+    if returned != "None":
+        shown += f" -> {returned}"
     return Entry(shown, inspect.getdoc(value) or "")
 
 

@@ -52,11 +52,13 @@ P2pflError
 
 import errno
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
+from string.templatelib import Template
 from typing import Literal
 
+from p2pfl.remedy import Remedy, Wording, render
 from p2pfl.text import plain, printable
 
 LinkFault = Literal["goodbye", "closed", "truncated", "silent", "refused", "timeout", "no_route", "protocol", "other"]
@@ -78,21 +80,25 @@ class P2pflError(Exception):
     remedy = ""
     """The advice in the message, if it is given apart."""
     _problem = ""
+    _parts: tuple[object, str | Template] | None = None  # the problem and the remedy, which may hold a `Remedy`
 
-    def __init__(self, *args: object, remedy: str = "") -> None:
-        super().__init__(*((f"{args[0]}; {remedy}",) if remedy else args))
-        self.remedy = remedy
-        self._problem = str(args[0]) if remedy else ""
+    def __init__(self, *args: object, remedy: str | Template = "") -> None:
+        super().__init__(*args)
+        if remedy or (args and isinstance(args[0], Template)):
+            self._parts = args[0], remedy
+            self.word_for("command")
+
+    def word_for(self, wording: Wording) -> None:
+        """Name the settings in the message as options of a command, or as arguments of `Group`."""
+        if self._parts is None:
+            return
+        self._problem, self.remedy = (render(part, wording) for part in self._parts)
+        self.args = (f"{self._problem}; {self.remedy}" if self.remedy else self._problem,)
 
     @cached_property  # a subclass may have a field of this name
     def problem(self) -> str:
         """The message without `remedy`, for a caller that has better advice."""
         return printable(self._problem) or str(self)
-
-    def reword(self, words: Callable[[str], str]) -> None:
-        """Change the message and its advice, for a reader who knows the settings by other names."""
-        self.args = tuple(words(each) if isinstance(each, str) else each for each in self.args)
-        self.remedy = words(self.remedy)
 
     def __str__(self) -> str:
         """The message without terminal control characters, because it may quote a peer."""
@@ -114,7 +120,7 @@ class ConfigError(UserError):
     `settings`, such as "train.steps", are those that do not suit the rest of the course, if they are known.
     """
 
-    def __init__(self, *args: object, remedy: str = "", settings: Iterable[str] = ()) -> None:
+    def __init__(self, *args: object, remedy: str | Template = "", settings: Iterable[str] = ()) -> None:
         super().__init__(*args, remedy=remedy)
         self.settings = frozenset(settings)
 
@@ -400,10 +406,20 @@ def needs_package(need: str, *requirements: str) -> Iterator[None]:
         raise MissingPackage(need, pip_install(*requirements)) from error
 
 
-def require(holds: bool, sentence: str, *, remedy: str = "", settings: Iterable[str] = ()) -> None:
+def require(holds: bool, sentence: str | Template, *, remedy: str = "", settings: Iterable[str] = ()) -> None:
     """Raise ConfigError with this sentence and these fields unless the condition holds."""
     if not holds:
         raise ConfigError(sentence, remedy=remedy, settings=settings)
+
+
+@contextmanager
+def worded_for(wording: Wording) -> Iterator[None]:
+    """Let the errors of a block name each `Remedy` as their reader has written it."""
+    try:
+        yield
+    except P2pflError as error:
+        error.word_for(wording)
+        raise
 
 
 def require_posix(what: str) -> None:
@@ -414,7 +430,7 @@ def require_posix(what: str) -> None:
         raise UserError(f"{what} is not supported on this system; use Linux or macOS, or WSL on Windows") from None
 
 
-def unknown(field: str, name: str, choices: Iterable[str]) -> ConfigError:
+def unknown(field: str | Remedy, name: str, choices: Iterable[str]) -> ConfigError:
     """The error for a name that is not among `choices`. It suggests the nearest one."""
     from difflib import get_close_matches  # noqa: PLC0415 - every command loads this module
 
@@ -423,4 +439,4 @@ def unknown(field: str, name: str, choices: Iterable[str]) -> ConfigError:
     mend = (
         f"did you mean {near[0]!r}?" if near else f"it must be one of {', '.join(known)}" if known else "leave it out"
     )
-    return ConfigError(f"{field} {name!r} is unknown; {mend}")
+    return ConfigError(t"{field} {name!r} is unknown; {mend}")

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import TracebackType
-from typing import Any, ClassVar, Literal, Protocol, Self
+from typing import ClassVar, Literal, Protocol, Self
 
 from p2pfl.errors import (
     DiskFault,
@@ -53,12 +53,6 @@ class Event:
         for name in self.__dataclass_fields__:
             if isinstance(word := getattr(self, name), str):
                 object.__setattr__(self, name, plain(word))
-
-    def reworded(self, words: Callable[[str], str]) -> Self:
-        """This event with other words in its texts. One that needs none stays the same object."""
-        texts = {name: text for name in self.__dataclass_fields__ if isinstance(text := getattr(self, name), str)}
-        changes: dict[str, Any] = {name: words(text) for name, text in texts.items() if words(text) != text}
-        return replace(self, **changes) if changes else self
 
 
 @dataclass(frozen=True, slots=True)
@@ -440,8 +434,6 @@ class Observers:
         """Logs the events that nobody observes, in place of one line for each."""
         self.of_host: Observers | None = None
         """Those of the node whose guest this one is. They get its events too, except for their bystanders."""
-        self.words: Callable[[str], str] | None = None
-        """Rewords notes, warnings and waits for the program that reads them."""
         self._all: dict[Observer, None] = {}
         self._over = False
         self._refusals: TokenBucket | None = None  # made on first use; limits the lines that strangers can cause
@@ -464,8 +456,6 @@ class Observers:
                 self._untold += 1
                 return
             event, self._untold = replace(event, more=event.more + self._untold), 0
-        if self.words is not None and isinstance(event, Note | Trouble | Waiting):
-            event = event.reworded(self.words)
         observers = [*self._all]
         if self.of_host is not None:
             observers += [observer for observer in self.of_host._all if not isinstance(observer, Bystander)]

@@ -28,7 +28,8 @@ class RoundMissed(Trouble):
     def __str__(self) -> str:
         return (
             f"round {self.round} goes on without this site, whose update had not come after {self.seconds:.0f} s; "
-            "if that happens again, check whether its training hangs, or set a longer course.deadline_seconds"
+            "if that happens again, check whether its training hangs, or set a longer course.deadline_seconds "
+            "(patience= in a script)"
         )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.errors import ConfigError, UserError, require, worded_for
 from p2pfl.host.launched import Launched
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.node.node import Node, address_tuple
@@ -25,7 +25,6 @@ from p2pfl.privacy.words import checked_words
 from p2pfl.script.backend.settings import LoopSettings, Outliers, checked_name, checked_patience, checked_weight
 from p2pfl.script.backend.tree_calls import TreeCall
 from p2pfl.script.blocking import BlockingRounds, LoopThread
-from p2pfl.script.loop.argument_words import advice_in_arguments
 from p2pfl.script.loop.devices import ScriptDevices
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.loop.stay import GroupStay, ProcessEntry
@@ -521,7 +520,7 @@ def _peer_entry(options: GroupOptions) -> ProcessEntry[Any]:
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """The stay with a server or in gossip."""
-    with advice_in_arguments(options):
+    with worded_for(options.wording):
         from p2pfl.script.course_backend.entry import CourseEntry  # noqa: PLC0415 - peers run without torch
 
         return CourseEntry(options)

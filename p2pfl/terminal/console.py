@@ -40,8 +40,6 @@ class Display:
         self, *, as_json: bool, total: int, quiet: bool = False, bar: bool = True, verbose: bool = False
     ) -> None:
         self.verbose = verbose
-        self.words: Callable[[str], str] = str
-        """Rewords the lines that go to a program's log."""
         self._json = as_json
         self._console = plain_console(stderr=as_json)
         self.is_for_people = not (as_json or quiet)
@@ -149,7 +147,7 @@ class LoggedDisplay(Display):
 
     def line(self, text: str) -> None:
         level = logging.WARNING if text.startswith("WARNING") else logging.INFO
-        log_line(logging.getLogger("p2pfl.events"), level, printable(self.words(text)))
+        log_line(logging.getLogger("p2pfl.events"), level, printable(text))
 
 
 def plain_console(*, stderr: bool = False) -> Console:

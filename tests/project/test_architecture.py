@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CORE = (
-    ("bounds", "errors", "system", "text", "version"),
+    ("bounds", "errors", "remedy", "system", "text", "version"),
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal", "formats"),
@@ -97,7 +97,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "slice", "type",
     "WeakValueDictionary",  # a cache, like lru_cache
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
-    "Objection", "PrivacyAnswer", "Resilience",
+    "Objection", "PrivacyAnswer", "Remedy", "Resilience",
     "_ELSEWHERE.get", "_FURTHER.values", "form.partition",  # the table of commands
     "Decision", "Declared", "HelpPage", "Metric", "Preset",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants

@@ -13,6 +13,7 @@ from p2pfl.course.permission import refuse_code_from_elsewhere
 from p2pfl.course.references import NeedsPermission, code_at_once, refuse_references_of
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.peer_protocol.size_limit import check_size
+from p2pfl.remedy import Remedy
 from p2pfl.rounds.common_settings import value_at
 from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load
@@ -77,7 +78,7 @@ def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:
     topology = tables["topology"]
     family = topology.get("family", "")
     if family and str(family) not in FAMILIES:
-        raise unknown("topology.family", str(family), FAMILIES)
+        raise unknown(Remedy("topology.family"), str(family), FAMILIES)
     if name := str(topology.get("file", "")):
         found = load(folder / name if (folder / name).is_file() else name)
         topology["text"] = dumps(found)

@@ -14,6 +14,7 @@ from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.privacy.words import SWITCHES, Word
+from p2pfl.remedy import Remedy, Wording
 from p2pfl.rounds.privacy_names import CONSISTENT, HOOD, SECAGG
 from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, complete_threshold, plan
@@ -75,6 +76,11 @@ class SiteFacts:
     allowed: frozenset[str] | None = None
     """Its own id and those on its allow list; None if these are not known yet, or a trial needs none."""
     in_study: bool = False
+    wording: Wording = "command"
+
+    def option(self, setting: str, value: str | None = None) -> str:
+        """A setting of the site, as its user would write it."""
+        return Remedy(setting, value).spelt(self.wording)
 
     def behind_update(self, terms: Terms) -> float:
         """The fewest distinct rows or persons behind one of its updates. Only DP-SGD draws persons, and not rows."""
@@ -176,8 +182,8 @@ def _unmasked(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]
     finding = "this course has no secure aggregation, so others would see this site's updates"
     cure = "choose a course with masks" if site.own_course else "ask the hub for a course with masks"
     if terms.is_noisy:
-        cure = f"rely on its noise by a budget, with --{terms.budget_rule.replace('_', '-')}"
-    yield Breach("unmasked", f"{finding}; {cure}, or accept it with --unmasked", finding=finding)
+        cure = f"rely on its noise by a budget, with {site.option(terms.budget_rule)}"
+    yield Breach("unmasked", f"{finding}; {cure}, or accept it with {site.option('unmasked')}", finding=finding)
 
 
 def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
@@ -214,7 +220,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
         yield Breach(
             "sessions_per_hour",
             f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {many} sums, so this site sits out "
-            "those above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
+            f"those above that limit, and these fail if too few sites remain; raise {site.option('sessions_per_hour')}",
             binding=False,
         )
     yield from _cohort(policy, terms, site)
@@ -223,7 +229,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
         yield Breach(
             "unequal_sums",
             f"{terms.inequality} makes the members of a masked sum train differently, so a sum can be nearly this "
-            "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
+            f"site's own update; ask the hub to remove it, or allow it with {site.option('unequal_sums')}",
         )
 
 
@@ -255,9 +261,8 @@ def _absences(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]
         yield Breach(
             "may_be_left_out",
             f"{terms.absence_cause}, so comparing two masked sums can show this site's update; change the course, run "
-            "it without masks by --unmasked at the hub and each site, or consent with --may-be-left-out"
-            + " or Group(may_be_left_out=True)"
-            * site.own_code,
+            f"it without masks by {site.option('unmasked')} at the hub and each site, or consent with "
+            f"{site.option('may_be_left_out')}" + " or Group(may_be_left_out=True)" * site.own_code,
         )
 
 
@@ -267,12 +272,13 @@ def _all_sites(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
         return
     course = terms.settings
     has_list = site.allowed is None or FEWEST_MASKED < len(site.allowed) <= terms.seats  # some may be gone
+    lists = "--allow or --allow-file" if site.wording == "command" else site.option("allow_file")
     causes = {
         "a study chooses the sites of each job; use p2pfl join": site.in_study,
         f"{terms.algorithm} cannot keep it; choose a course.name such as fedavg, on a star": not terms.masks_updates,
         f"{terms.absence_cause}; change the course": terms.absence_cause,
         "the hub is not the server; give it seat 0": site.is_hub and site.seat and not course.server_trains,
-        "this site must know all nodes, at least four; give exactly their ids in --allow or --allow-file": not has_list,
+        f"this site must know all nodes, at least four; give exactly their ids in {lists}": not has_list,
     }
     if cause := next(filter(causes.get, causes), ""):
         yield Breach(ALL_SITES, f'the policy has {ALL_SITES}, but {cause}, or require only "secure-sum"')
@@ -294,10 +300,11 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             binding=False,
         )
     elif terms.cohort < floors.min_cohort:
+        lower = f", or lower {site.option('min_cohort')}" if terms.cohort >= SiteMinimums().min_cohort else ""
         yield Breach(
             "min_cohort",
             f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
-            f"hub for more sites{', or lower --min-cohort' * (terms.cohort >= SiteMinimums().min_cohort)}",
+            f"hub for more sites{lower}",
         )
     elif with_reader and not floors.counts_server and terms.cohort == floors.min_cohort:
         rule = "min_cohort" if policy.min_cohort else policy.sum_rules[0]
@@ -314,7 +321,7 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
                 "min_threshold",
                 f"min_threshold is {floors.min_threshold:g}, but {found.threshold - with_reader} of "
                 f"{found.degree + 1 - with_reader} sites could unmask an update; ask the hub for a higher "
-                "course.secagg.adversaries, or lower --min-threshold",
+                f"course.secagg.adversaries, or lower {site.option('min_threshold')}",
             )
 
 
@@ -332,7 +339,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             cause += _NO_TORCH if site.without_torch else fix
         elif rule not in (_NOISE, limit):
             cause = f"privacy.unit of the course is {terms.noise.unit!r}, whose epsilon does not count against that "
-            cause += f"limit; ask the hub for the other unit, allow this one with --{limit.replace('_', '-')}"
+            cause += f"limit; ask the hub for the other unit, allow this one with {site.option(limit)}"
         elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
             cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
             cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"
@@ -384,10 +391,14 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             continue
         ask = f"ask the hub {each.cure}, or " if each.cure else ""
         if each.needs_budget:
-            cure = "set a budget with --example-epsilon-max" if terms.is_noisy else "ask the hub for more noise"
+            cure = (
+                f"set a budget with {site.option('example_epsilon_max')}"
+                if terms.is_noisy
+                else "ask the hub for more noise"
+            )
             ask = f"{cure}, or "
         finding = each.sentence if is_default else f"the policy has {rule}, but {each.sentence}"
-        sentence = f"{finding}; {ask}allow it with --single-rows"
+        sentence = f"{finding}; {ask}allow it with {site.option('single_rows')}"
         yield Breach("single_rows" if is_default else rule, sentence, finding=finding)
 
 
@@ -532,7 +543,7 @@ def _sum_breaches_on_tables(policy: Policy, terms: Terms, site: SiteFacts) -> It
         yield Breach(
             "sessions_per_hour",
             f"sessions_per_hour is {policy.sessions_per_hour}, but the course needs this site in up to {sums} sums; "
-            "raise --sessions-per-hour",
+            f"raise {site.option('sessions_per_hour')}",
         )
 
 

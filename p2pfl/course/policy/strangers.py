@@ -39,7 +39,7 @@ def strangers(policy: Policy, terms: Terms, site: SiteFacts, identity: Path | No
     if not policy.sum_rules:
         return Note(
             f"{chooser} decides who else is in this site's masked sums; to accept only sites that you know, list the "
-            "ids of all nodes in --allow-file"
+            f"ids of all nodes in {site.option('allow_file')}"
         )
     command = "p2pfl id" if identity is None else f"p2pfl id {shell_word(identity)}"
     way = "" if in_gossip else ", never through the server"
@@ -47,5 +47,5 @@ def strangers(policy: Policy, terms: Terms, site: SiteFacts, identity: Path | No
     return SitesUnlisted(
         f"the policy has {policy.sum_rules[0]}, but this site has no allow list, so {chooser} could fill its sums with "
         f"other nodes and read its values; exchange ids with the other sites{way} (`{command}` prints yours), and "
-        f"start again with {listed} in --allow-file ids.txt"
+        f"start again with {listed} in {site.option('allow_file', 'ids.txt')}"
     )

@@ -62,6 +62,7 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.specs import CLIENT
 from p2pfl.link.address import parse_address
 from p2pfl.node.credentials.records import Grant
+from p2pfl.remedy import Remedy
 from p2pfl.sums.vectors import vector_hash
 from p2pfl.system.atomic import lock_file, whole_file
 from p2pfl.text import one_line
@@ -425,14 +426,16 @@ def require_writable(path: Path) -> None:
 def _refusal(path: Path, error: Exception) -> P2pflError:
     cause = error.__cause__ or error
     if isinstance(cause, BlockingIOError):
-        return ConfigError(f"{path} is in use by a running process; wait for its end, or give --run another name")
+        return ConfigError(
+            t"{path} is in use by a running process; wait for its end, or give {Remedy('run')} another name"
+        )
     if not isinstance(cause, OSError):
-        return ConfigError(f"--runs: {path} cannot be written ({error}); name another folder")
+        return ConfigError(t"{Remedy('runs')}: {path} cannot be written ({error}); name another folder")
     if cause.errno in _PASSING:
         return JournalError(
             f"{path} cannot be written ({cause.strerror}); free the disk, then start this command again"
         )
-    return ConfigError(f"--runs: {path} cannot be written ({cause.strerror}); {remedy_for(cause)}")
+    return ConfigError(t"{Remedy('runs')}: {path} cannot be written ({cause.strerror}); {remedy_for(cause)}")
 
 
 def _versions() -> dict[str, str]:

@@ -12,6 +12,7 @@ from p2pfl.node.events import Observer
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining
+from p2pfl.remedy import Wording
 from p2pfl.sums.absence_rule import RelatedRuns
 from p2pfl.sums.sum_record import SumRecord
 
@@ -79,6 +80,12 @@ class GroupOptions:
     roles: tuple[object, ...] = ()
     is_course_own: bool = False
     """Whether the script's own arguments have chosen the course, and not its command."""
+
+    @property
+    def wording(self) -> Wording:
+        if not self.is_course_own:
+            return "command"
+        return "arguments" if self.course is None else "course_file"
 
     @property
     def has_course(self) -> bool:

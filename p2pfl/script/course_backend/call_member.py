@@ -20,6 +20,7 @@ from p2pfl.errors import (
 from p2pfl.node.peer import Peer
 from p2pfl.peer_protocol.calls.call import CallVector, GroupCall
 from p2pfl.peer_protocol.calls.step_messages import MemberKeys
+from p2pfl.remedy import Remedy
 from p2pfl.script.course_backend.meeting import ScriptMeeting
 from p2pfl.script.course_backend.messages import RevealedSum, ScriptPlace
 from p2pfl.script.course_backend.record import RunHome, digest_of
@@ -60,8 +61,8 @@ def _stored_promises(home: RunHome) -> dict[str, str]:
     """A digest of the sites of each revealed sum, by its call. Raises JournalError."""
     promises = home.read(_PROMISES, dict[str, str])
     if promises is None and home.facts.has_promises:
-        cure = "restore it from a backup, or give all sites another --run"
-        raise JournalError(f"{home.path / _PROMISES} is missing; {cure}")
+        cure = t"restore it from a backup, or give all sites another {Remedy('run')}"
+        raise JournalError(f"{home.path / _PROMISES} is missing", remedy=cure)
     return promises or {}
 
 

@@ -26,6 +26,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.peer_protocol.status.notices import ScriptWarning
 from p2pfl.peer_protocol.status.pooled import MEAN, PooledResult
+from p2pfl.remedy import Remedy, render
 from p2pfl.script.backend.best_models import BestModels, BestPlace
 from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.script.course_backend.finished_runs import FinishedRuns
@@ -192,9 +193,8 @@ class _Coordinator:
             self._next = self._runs.for_site(request, name, peer)
             self.node.notify_change()
         elif not (request.resumes or seat.meeting.is_over or seat.meeting.seat_of(peer)):  # probably a misspelt name
-            return ScriptSeated(
-                refusal=f"run is {name!r}, but the server and other sites are in {own_name!r}; give all the same --run"
-            )
+            cure = render(t"give all the same {Remedy('run')}", request.wording)
+            return ScriptSeated(refusal=f"run is {name!r}, but the server and other sites are in {own_name!r}; {cure}")
         return ScriptSeated(busy_with=own_name)
 
     def _may_leave(self, seat: ScriptSeat, other: RunHome) -> bool:

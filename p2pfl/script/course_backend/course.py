@@ -38,15 +38,17 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.host.launched import coordinator_name, site_name
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.remedy import Remedy, Wording
 from p2pfl.rounds.gossip.sampled import SamplingSettings
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.topology.file import loads
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["ScriptCourse"]
+__all__ = ["ScriptCourse", "worded_differences"]
 
 _MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 _NODES = "topology.n"
@@ -56,8 +58,10 @@ _STAND_IN_NUMBERS = 1000  # enough for any compression to select some
 class ScriptCourse:
     """The course that every node of a run makes for itself. Only the number of rounds is missing."""
 
-    def __init__(self, tables: Tables, *, masked: bool) -> None:
+    def __init__(self, tables: Tables, *, masked: bool, wording: Wording = "command") -> None:
         """`tables`: see `with_sites`. Raises ConfigError."""
+        self.wording = wording
+        """That of this node's user."""
         self._masked = masked
         self._build(tables)
 
@@ -80,7 +84,7 @@ class ScriptCourse:
         used = with_settings(used, {"course.evaluate": "none"})
         if shape.flow == "peers":
             used = _with_masked_weights(used, masked=masked)
-        used = _with_masks(used, shape, masked=masked)
+        used = _with_masks(used, shape, self.wording, masked=masked)
         if shape.flow == "peers" and "finish" not in used["course"]:
             with suppress(ConfigError):  # the protection, the graph or the algorithm rules it out
                 used = _working(with_settings(used, {"course.finish": "agree"}))
@@ -113,9 +117,9 @@ class ScriptCourse:
         """Other `settings` as they count once a run has begun. The first size of a course that can grow does not."""
         return {**settings, _NODES: self.settings[_NODES]} if self.shape.can_grow else dict(settings)
 
-    def differences(self, stored: Mapping[str, str]) -> str:
+    def differences(self, stored: Mapping[str, str], wording: Wording = "command") -> str:
         """Say how the `settings` of a stored run differ from these. One that p2pfl has got since has its default."""
-        return disagreement(self.settings, {**agreed_settings(default_tables(self._config)), **stored})
+        return worded_differences(self.settings, {**agreed_settings(default_tables(self._config)), **stored}, wording)
 
     @property
     def has_server(self) -> bool:
@@ -288,7 +292,7 @@ def _with_masked_weights(tables: Tables, *, masked: bool) -> Tables:
     return with_settings(tables, {"course.weights": "equal"})
 
 
-def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
+def _with_masks(tables: Tables, shape: CourseShape, wording: Wording, *, masked: bool) -> Tables:
     if CourseShape(tables).settings.names_privacy:
         privacy = shape.settings.privacy
         contradiction = f"course.privacy is {privacy!r}, but --unmasked or masked=False is given; leave one of them out"
@@ -303,10 +307,44 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
     if refusal := why_not_script(tables):
         raise ConfigError(refusal)
     readers = "the server" if shape.flow == "server" else "the neighbours"
+    cure = "pass masked=False at each site"
+    if wording == "command":
+        cure = f"add --unmasked or {cure}; for `p2pfl check`, set course.privacy to 'plain'"
+    elif wording == "arguments":
+        sites = len(sites_of(tables))
+        sums = max(1, shape.seats - sites - 1)  # In a hierarchy, each server below the root makes one.
+        if sites < sums * FEWEST_MASKED:
+            reason = f"each sum needs at least {FEWEST_MASKED} sites; raise sites="  # Other ways need a course file.
     raise ConfigError(
-        f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked "
-        "or pass masked=False at each site; for `p2pfl check`, set course.privacy to 'plain'"
+        f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, {cure}"
     )
+
+
+def _as_arguments(settings: Mapping[str, str]) -> dict[str, str]:
+    """The arguments of `Group` that give these settings. They may be a peer's, and so lack any value."""
+    family = settings.get("topology.family", "")
+    arguments = {"topology=": family, "masked=": str(settings.get("course.privacy") != '"plain"')}
+    nodes = settings.get(_NODES, "")
+    if family == '"hierarchy"':
+        arguments["sites=, plus the servers,"] = nodes
+    elif family == '"star"' and nodes.isdecimal():
+        arguments["sites="] = str(int(nodes) - 1)  # `topology.n` counts the server.
+    else:
+        arguments["sites="] = nodes
+    return arguments
+
+
+def worded_differences(here: Mapping[str, str], there: Mapping[str, str], wording: Wording) -> str:
+    """Say how the settings of two courses differ; empty if they do not."""
+    said = disagreement(here, there)
+    if not said:
+        return ""
+    if wording == "arguments":
+        here, there = _as_arguments(here), _as_arguments(there)
+    # Another topology brings dozens of other settings, which would hide it.
+    family = Remedy("topology.family").spelt(wording)
+    families = [{family: each.get(family, "unset")} for each in (here, there)]
+    return disagreement(*families) or disagreement(here, there) or said
 
 
 def _working(tables: Tables) -> Tables:

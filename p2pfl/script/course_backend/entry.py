@@ -17,6 +17,7 @@ from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.peer_protocol.member.site_rules import checked_policy
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
+from p2pfl.remedy import Remedy, render
 from p2pfl.script.backend.noise import GroupNoise, NoiseSite
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.course_backend.coordinator import coordinate_trial
@@ -35,12 +36,16 @@ __all__ = ["CourseEntry"]
 
 # A finished site of gossip has so long to reach one that was started with it, and would wait for its goodbye.
 _LINK_SECONDS = 3.0
+_GOSSIP_DILOCO = Remedy("course.name", "gossip-diloco")
 _REPLACEMENTS = {  # These replace the arguments that work only among peers: with a server, and in gossip.
-    "momentum": ("--course.name diloco with --course.server-momentum", "--course.name gossip-diloco"),
-    "bits": ("--course.secagg.bits, or [compress] with --unmasked", "--course.secagg.packed or --course.name choco"),
-    "overlap": ("--course.name fedbuff", "--course.name gossip-diloco"),
+    "momentum": (t"{Remedy('course.name', 'diloco')} with course.server_momentum", _GOSSIP_DILOCO),
+    "bits": (
+        t"course.secagg.bits, or [compress] with {Remedy('unmasked')}",
+        t"course.secagg.packed or {Remedy('course.name', 'choco')}",
+    ),
+    "overlap": (Remedy("course.name", "fedbuff"), _GOSSIP_DILOCO),
     "outliers": ("[course.robust]", "[course.robust]"),
-    "gone": ("--gone at the server", "nothing, since gossip needs no majority"),
+    "gone": (t"{Remedy('gone')} at the server", "nothing, since gossip needs no majority"),
 }
 
 
@@ -77,7 +82,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             if value:
                 with_server, in_gossip = _REPLACEMENTS[name]
                 other = with_server if self._course.has_server else in_gossip
-                raise ConfigError(f"{name} works only among peers; leave it out, and in this topology use {other}")
+                cure = render(t"leave it out, and in this topology use {other}", self._course.wording)
+                raise ConfigError(f"{name} works only among peers", remedy=cure)
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 

@@ -8,10 +8,10 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache
+from string.templatelib import Template
 
 from p2pfl.bounds import ENDLESS
 from p2pfl.consensus.founding import SETTLE_SECONDS
-from p2pfl.consensus.settings import disagreement
 from p2pfl.course.hosting.joining.listed_seats import users_host_list
 from p2pfl.course.hosting.joining.seats import Join, SeatAllocator
 from p2pfl.course.hosting.options import NodeOptions
@@ -22,7 +22,8 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.peer_protocol.status.notices import ScriptWarning
-from p2pfl.script.course_backend.course import ScriptCourse
+from p2pfl.remedy import Remedy, Wording, render
+from p2pfl.script.course_backend.course import ScriptCourse, worded_differences
 from p2pfl.script.course_backend.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.script.course_backend.record import RunHome
 from p2pfl.script.course_backend.roll import SiteRoll
@@ -34,7 +35,8 @@ __all__ = ["ANEW", "ScriptMeeting", "keep_told", "objection_to"]
 
 _ASK_SECONDS = 1.0  # A peer is asked again after so long, since it may become the hub without any change of links.
 _RUN_BYTES = 12  # The id of a run is so many random bytes, so that no two runs share one.
-ANEW = "begin a new run, with another --run at all sites"
+ANEW = t"begin a new run, with another {Remedy('run')} at all sites"
+_SEAT = Remedy("seat")
 
 
 async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:
@@ -56,12 +58,11 @@ async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Messa
 
 def objection_to(request: SeatScript, course: ScriptCourse, *, has_begun: bool) -> str:
     """The reason why a node can have no seat in a run of this course; empty if it can."""
-    both = course.at_own_size(request.settings) if has_begun else request.settings, course.settings
-    # Another topology brings dozens of other settings, which would hide it.
-    families = [{name: value for name, value in each.items() if name == "topology.family"} for each in both]
-    said = disagreement(*families) or disagreement(*both)
+    settings = course.at_own_size(request.settings) if has_begun else request.settings
+    said = worded_differences(settings, course.settings, request.wording)
     if said:
-        return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
+        masks = "--unmasked" if request.wording == "command" else "masked="
+        return f"the hub has another course ({said}); give all nodes the same settings and {masks}"
     return ""
 
 
@@ -97,10 +98,10 @@ class ScriptMeeting:
         if facts.run:
             if facts.seat or facts.rounds:  # Before the loop, the hub's own `sites` must take effect, or be refused.
                 course.resume(facts.settings)
-            said = course.differences(facts.settings)
-            require(not said, f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
+            said = course.differences(facts.settings, course.wording)
+            require(not said, t"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
         is_same = not facts.run or options.seat in (None, facts.seat)
-        require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
+        require(is_same, t"{_SEAT} is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
         self.roll = SiteRoll(node, course, home, self._may_retire)
 
     @property
@@ -187,7 +188,9 @@ class ScriptMeeting:
                 self._found(name)
             else:
                 former = self.home.former_seat()
-                request = SeatScript(self.course.settings, name, self._options.name, wanted, former)
+                request = SeatScript(
+                    self.course.settings, name, self._options.name, wanted, former, wording=self.course.wording
+                )
                 await self._ask_for_seat(request)
         if self.seat == 0:
             journal = Journal(self.home.disk, self.home.facts.run)
@@ -242,7 +245,7 @@ class ScriptMeeting:
         else:
             require(
                 0 in self.course.sites,
-                "seat 0 is the server's; give this script --peers with its address, and no --seat 0",
+                t"seat 0 is the server's; give this script {Remedy('peers')} with its address, and no {_SEAT} 0",
             )
         signer = self.node.transport.signer
         assert signer is not None, "a host has a key"
@@ -253,8 +256,11 @@ class ScriptMeeting:
     async def _ask_for_seat(self, request: SeatScript) -> None:
         """Ask all linked peers until one gives a seat, since only that answer shows which of them is the hub."""
         node = self.node
-        hub = "the first host in --peers, which needs an open port"
-        if self.course.coordinators:
+        if not self.course.coordinators:
+            hub = render(t"the first host in {Remedy('peers')}, which needs an open port", self.course.wording)
+        elif self.course.wording == "arguments":
+            hub = "the server"
+        else:
             hub = 'the server, whose course must have model.name = "script"'
         with node.waiting(hub) as reword:
             while True:
@@ -290,7 +296,9 @@ class ScriptMeeting:
         A site that has its final model may still need the server for a pooled call, unless that `is_needless`.
         """
         facts = self.home.facts
-        request = SeatScript(self.course.settings, name, self._options.name, facts.seat, None, facts.run)
+        request = SeatScript(
+            self.course.settings, name, self._options.name, facts.seat, None, facts.run, self.course.wording
+        )
 
         def is_due() -> bool:
             return self.hub.connected and not (self.is_here(self.hub) or is_needless() or self.home.facts.has_left)
@@ -356,9 +364,8 @@ class ScriptMeeting:
         if objection:
             return ScriptSeated(refusal=objection)
         if is_other_run:
-            return ScriptSeated(
-                refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {ANEW}"
-            )
+            refusal = t"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {ANEW}"
+            return ScriptSeated(refusal=render(refusal, request.wording))
         return await self._give_seat(self._seats, request, peer)
 
     async def _give_seat(self, seats: SeatAllocator, request: SeatScript, peer: Peer) -> ScriptSeated:
@@ -377,34 +384,36 @@ class ScriptMeeting:
                 self.roll.note_name(answer.seat, peer.id)
                 self._welcome(peer)
                 return ScriptSeated(self.home.facts.run, answer.seat, nodes=self.course.shape.seats)
-            refusal = self._why_seatless(seats, request, answer.refusal)
+            refusal = render(self._why_seatless(seats, request, answer.refusal), request.wording)
         return ScriptSeated(refusal=refusal)
 
-    def _why_seatless(self, seats: SeatAllocator, request: SeatScript, refusal: str) -> str:
+    def _why_seatless(self, seats: SeatAllocator, request: SeatScript, refusal: str) -> str | Template:
         """The words for a node whose seat is taken. `refusal`: those of the allocator."""
         if request.seat is None and request.run is not None and self.course.shape.can_grow:
             return (
-                f"all {len(self.course.site_seats)} seats are taken, and a site that has retired keeps its own; to "
-                "free one, start the server again with --gone and the id of such a site"
+                t"all {len(self.course.site_seats)} seats are taken, and a site that has retired keeps its own; to "
+                t"free one, start the server again with {Remedy('gone')} and the id of such a site"
             )
-        lost = self._advice_for_lost_folder(seats)
+        lost = self._advice_for_lost_folder(seats, request.wording)
         if request.seat is None:
-            return f"all seats are taken; {lost}; for a further site, raise topology.n in a run with another --run"
+            more = t"raise {Remedy('topology.n')} in a run with another {Remedy('run')}"
+            return t"all seats are taken; {lost}; for a further site, {more}"
         if self.ask_for_other_run is not None:
             return refusal
         if not self.course.has_server and len(self._options.peers) > 1:
-            lost += "; if a site without an open port has taken it, do the same, and give that site its own --seat"
-        return f"seat {request.seat} is taken; {lost}"
+            lost += t"; if a site without an open port has taken it, do the same, and give that site its own {_SEAT}"
+        return t"seat {request.seat} is taken; {lost}"
 
-    def _advice_for_lost_folder(self, seats: SeatAllocator) -> str:
+    def _advice_for_lost_folder(self, seats: SeatAllocator, wording: Wording) -> Template:
         """A site that has lost its folder has a new id, and so looks like one site too many."""
         if self.ask_for_other_run is None:  # Only a server's command takes --gone.
-            return f"if this site has lost its folder, {ANEW}"
+            return t"if this site has lost its folder, {ANEW}"
         away = seats.away()
         if not away:
-            return "each has a linked node"
-        choices = ", or ".join(f"--gone {holder[:10]} for seat {seat}" for seat, holder in away.items())
-        return f"if this site has lost its folder, start the server again with {choices}, and then this site"
+            return t"each has a linked node"
+        ways = (t"{Remedy('gone', holder[:10])} for seat {seat}" for seat, holder in away.items())
+        choices = ", or ".join(render(way, wording) for way in ways)
+        return t"if this site has lost its folder, start the server again with {choices}, and then this site"
 
     # -- news --------------------------------------------------------------------------------------------------------
 
@@ -521,7 +530,8 @@ class ScriptMeeting:
             return
         answer = await seats.join(Join("", peer.name, seat), peer)
         if answer.seat is None:
-            self._warn_about(peer, f"has a seat in this run that is another node's now; {ANEW}")
+            cure = render(ANEW, self.course.wording)
+            self._warn_about(peer, f"has a seat in this run that is another node's now; {cure}")
         else:
             self.roll.note_seat(seat)
             self.roll.note_link(seat, peer)

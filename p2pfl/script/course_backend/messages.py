@@ -11,6 +11,7 @@ from p2pfl.errors import ImpossibleValue
 from p2pfl.node.waits.lateness import MemberPace
 from p2pfl.peer_protocol.calls.identity import CallId, Position
 from p2pfl.peer_protocol.calls.step_messages import Shortage
+from p2pfl.remedy import Wording
 from p2pfl.sums.absences.notices import SiteWait
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import widened
@@ -218,6 +219,8 @@ class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="admit this
     """My seat in my last run, which I prefer."""
     resumes: str = ""
     """The id of the run in which I have `seat` already. I then only ask the server to be in that run."""
+    wording: Wording = "command"
+    """The way in which a refusal must name settings for my user."""
 
 
 class RunNews(Message, reveals=Reveals.NOTHING):

@@ -142,7 +142,7 @@ class EndWatch:
         news = meeting.news_of(peer)
         is_elsewhere = news is not None and news.name is None and news.run != meeting.home.facts.run
         is_lost = peer is meeting.hub and is_elsewhere and not (end.is_known or meeting.is_over)
-        require(not is_lost, f"the hub has begun another run than that in {meeting.home.path}; {ANEW}")
+        require(not is_lost, t"the hub has begun another run than that in {meeting.home.path}; {ANEW}")
         if end.is_finished and self._may_believe(peer):
             self._ends[peer] = end
             if end.rounds is not None:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import CourseError, require, worded_for
 from p2pfl.host.monitoring.progress import CourseProgress
 from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.privacy.gate import Gate
@@ -15,7 +15,6 @@ from p2pfl.script.course_backend.neighbours import Neighbours
 from p2pfl.script.course_backend.place import CoursePlace
 from p2pfl.script.course_backend.record import RunHome
 from p2pfl.script.course_backend.seat import ScriptSeat
-from p2pfl.script.loop.argument_words import advice_in_arguments
 from p2pfl.script.loop.group_roles import GroupRoles
 from p2pfl.script.loop.last_start import note_own_run
 from p2pfl.script.loop.starts import ScriptStarts
@@ -28,7 +27,7 @@ log = logging.getLogger("p2pfl.events")
 
 async def serve(given: GroupOptions) -> None:
     """Raises UserError, ListenFailed and CourseError."""
-    with advice_in_arguments(given):
+    with worded_for(given.wording):
         await _serve(given)
 
 

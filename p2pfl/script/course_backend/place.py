@@ -2,7 +2,6 @@
 
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import fields, replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -24,11 +23,11 @@ from p2pfl.peer_protocol.member.options import GroupOptions, users_node
 from p2pfl.peer_protocol.member.own_node import GroupNetwork
 from p2pfl.peer_protocol.member.site_rules import given_policy
 from p2pfl.privacy.policy import Policy
+from p2pfl.remedy import Remedy
 from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.script.course_backend.guest import GuestProcess
 from p2pfl.script.course_backend.record import upgrade_runs
 from p2pfl.script.course_backend.seat import at_home, make_home
-from p2pfl.script.loop.argument_words import in_arguments
 
 __all__ = ["CoursePlace", "launched_links"]
 
@@ -41,7 +40,7 @@ class CoursePlace:
     def __init__(self, options: GroupOptions, *, trains: bool = True) -> None:
         """`trains`: False for a server. Raises UserError."""
         self.options = options
-        self.course = ScriptCourse(self._tables(), masked=options.masked)
+        self.course = ScriptCourse(self._tables(), masked=options.masked, wording=options.wording)
         self.policy = given_policy(options.policy)
         self.folder = Path(options.folder or "").expanduser()
         self._trains = trains
@@ -71,7 +70,9 @@ class CoursePlace:
         if self.options.folder is None:  # A course needs files. As among peers, a restart then is a new site.
             self.folder = Path(held.enter_context(TemporaryDirectory(prefix="p2pfl-", ignore_cleanup_errors=True)))
         folder = self.folder
-        require(not is_of_group(folder), f"folder: {folder} has runs among peers; name another one with --folder")
+        require(
+            not is_of_group(folder), t"folder: {folder} has runs among peers; name another one with {Remedy('folder')}"
+        )
         if not self.options.is_simulated:
             require(
                 self._try_to_lock(held.enter_context(ExitStack())),
@@ -111,12 +112,6 @@ class CoursePlace:
 
     def process(self, options: NodeOptions) -> NodeProcess:
         """Raises UserError."""
-        process = self._new_process(options)
-        if self.options.is_course_own:
-            process.node.observers.words = process.display.words = partial(in_arguments, self.options)
-        return process
-
-    def _new_process(self, options: NodeOptions) -> NodeProcess:
         if self.options.node is None:
             # The commands that manage a host look in the working folder. A program's own course has none of them.
             access = self.folder / ACCESS.name if self.options.is_course_own else ACCESS
@@ -137,7 +132,7 @@ class CoursePlace:
             return {**common, "peers": given.peers, "dial_only": True}  # It opens no port of its own.
         if self._trains and self.course.coordinators and not (given.peers or given.relays):
             _, invitation = network_secret(given.securing.get("network_key"))
-            require(bool(invitation), "--peers is missing; give the server's address")
+            require(bool(invitation), t"{Remedy('peers')} is missing; give the server's address")
         addresses = given.peers
         if not addresses and not given.relays:  # The first host of gossip needs no peers, so it stands for the list.
             addresses = given.listen

@@ -18,6 +18,7 @@ from p2pfl.errors import JournalError
 from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.remedy import Remedy
 
 __all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in", "upgrade_runs"]
 
@@ -185,8 +186,8 @@ class RunHome:
                 log.warning("%s is damaged, so the run goes on without it", self.path / name)
                 (self.path / name).unlink(missing_ok=True)
                 return None
-            cure = "restore it from a backup, or give all sites another --run"
-            raise JournalError(f"{self.path / name} is damaged ({error}); {cure}") from error
+            cure = t"restore it from a backup, or give all sites another {Remedy('run')}"
+            raise JournalError(f"{self.path / name} is damaged ({error})", remedy=cure) from error
 
     async def write(self, name: str, value: object) -> None:
         """Write a value that must be on the disk before the caller goes on."""

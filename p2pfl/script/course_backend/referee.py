@@ -132,7 +132,8 @@ class LoopReferee:
         words = f"{needed} sites to reach group.rounds; {len(present)} are linked, and {ready} have reached it"
         missing = [seat for seat in self._course.sites if seat not in present]
         if missing and present and self._course.has_server:
-            return f"{words} (start {self._places.names(missing)}; course.min_clients lets a run begin with fewer)"
+            fewer = "" if self._course.wording == "arguments" else "; course.min_clients lets a run begin with fewer"
+            return f"{words} (start {self._places.names(missing)}{fewer})"
         return words
 
     # -- a script that restarts --------------------------------------------------------------------------------------

@@ -147,6 +147,7 @@ class ScriptSeat:
         if course.shape.can_grow:
             self.steering.seats = self.meeting.roll.in_rounds
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=course.own_kinds)
+        self.policy.wording = course.wording
         self.policy.has_own_roles = True  # A program can add them to its node at any time, as among peers.
         self.policy.sums_file = self.home.path.parent.parent / _SUMS
         self.shown_folder = ""
@@ -268,7 +269,7 @@ class ScriptSeat:
 
     def _fail(self, error: Exception) -> None:
         if isinstance(error, P2pflError):
-            error.reword(self.process.display.words)
+            error.word_for(self.course.wording)
         # The first error is kept, unless it is LinkClosed. That only follows from a stop, whose cause may come later.
         if self._failure is None or isinstance(self._failure, LinkClosed):
             self._failure = error

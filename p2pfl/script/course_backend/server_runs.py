@@ -13,6 +13,7 @@ from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.remedy import render
 from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.script.course_backend.finished_runs import FinishedRuns
 from p2pfl.script.course_backend.meeting import ANEW, objection_to
@@ -52,20 +53,22 @@ class ServerRuns:
 
     def refusal(self, request: SeatScript, name: str) -> str:
         """The reason why a site cannot have the run with this name; empty if it can."""
+        anew = render(ANEW, request.wording)
         facts = self.named(name).facts
         has_begun = facts.rounds is not None and not (self.is_fresh and not request.resumes)
         if objection := objection_to(request, self.course, has_begun=has_begun):
             return objection
         if request.resumes and request.resumes != facts.run:
-            return f"the server has lost this site's run {name!r}, or set it aside; restore its folder, or {ANEW}"
+            return f"the server has lost this site's run {name!r}, or set it aside; restore its folder, or {anew}"
         if not facts.run or (self.is_fresh and not request.resumes):
             return ""
-        if said := self.course.differences(self.course.at_own_size(facts.settings) if has_begun else facts.settings):
-            return f"the server has the run {name!r} with other settings ({said}); restore them, or {ANEW}"
+        stored = self.course.at_own_size(facts.settings) if has_begun else facts.settings
+        if said := self.course.differences(stored, request.wording):
+            return f"the server has the run {name!r} with other settings ({said}); restore them, or {anew}"
         if facts.has_left and not request.resumes:
             return (
                 f"the run {name!r} has finished, and this site's folder lacks it; get its model with `p2pfl export` at "
-                f"the server, or {ANEW}"
+                f"the server, or {anew}"
             )
         return ""
 

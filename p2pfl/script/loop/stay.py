@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl.course.runs.tracker_processes import RunOutcome, tracked
-from p2pfl.errors import PolicyError, UserError, require
+from p2pfl.errors import PolicyError, UserError, require, worded_for
 from p2pfl.host.monitoring.health import HealthChanged
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -30,7 +30,6 @@ from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.run_stop import RunStop
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.tree_calls import TreeCall
-from p2pfl.script.loop.argument_words import advice_in_arguments
 from p2pfl.script.loop.group_roles import GroupRoles
 from p2pfl.script.loop.last_loop import LastLoop
 from p2pfl.script.loop.rounds import GroupRounds
@@ -220,7 +219,7 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
     async def backend(self, settings: LoopSettings) -> LoopBackend:
         """The back end of the next loop. Raises UserError."""
         try:
-            with advice_in_arguments(self._options):
+            with worded_for(self._options.wording):
                 backend = await self._new_backend(settings)
             backend.stop.raise_if_stopped()
             if self._starts is not None:
@@ -240,7 +239,7 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         await self._loop.finish()
 
     async def open(self) -> None:
-        with advice_in_arguments(self._options):
+        with worded_for(self._options.wording):
             await self._open_site()
         node = self.node
         add_to_json_lines(lambda: {"node": node.id, "seat": node.seat, "round": self._loop.round})
@@ -288,7 +287,7 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
                 self._waiting -= 1
         if admission is None or admission.cancelled():
             raise UserError("the group was left during this call; await the call within `async with`")
-        with advice_in_arguments(self._options):
+        with worded_for(self._options.wording):
             return admission.result()
 
     async def close(self, error: type[BaseException] | None) -> None:

@@ -7,8 +7,7 @@ import re
 import numpy as np
 import pytest
 
-from p2pfl import ConfigError, Group, Policy
-from p2pfl.script.loop.argument_words import in_arguments
+from p2pfl import ConfigError, Policy
 from tests.script.course_backend.test_sturdiness import SERVER, Run
 
 pytestmark = pytest.mark.slow
@@ -25,6 +24,7 @@ async def train(group, number):
     [
         ({"topology": "rnig"}, "topology= 'rnig' is unknown"),
         ({"sites": 2}, "raise sites=.*pass masked=False"),
+        ({"topology": "hierarchy", "sites": 4}, "raise sites=.*pass masked=False"),
         ({"sites": 4}, "sites= is 4 here and 3 there"),
         ({"masked": False}, "masked= is False here and True there"),
         ({"topology": "ring", "masked": False}, 'topology= is "ring" here and "star" there'),
@@ -54,12 +54,3 @@ async def test_waits_and_notes_name_no_option_and_no_course_file(caplog):
     waits = [line for line in caplog.messages if line.startswith("waiting")]
     assert any("the server" in line for line in waits) and any("start site-2" in line for line in waits)
     assert not any(map(FOREIGN.search, waits))
-
-
-def test_commands_and_the_settings_of_a_course_file_keep_their_words():
-    text = "raise topology.n, list ids in --allow-file, or run `p2pfl view --run a --min-rows 1`"
-    command = "or run `p2pfl view --run a --min-rows 1`"
-    assert in_arguments(Group()._options, text) == text
-    assert in_arguments(Group(course="a.toml")._options, text) == f"raise topology.n, list ids in allow=, {command}"
-    own_node = Group(object(), topology="star")._options
-    assert in_arguments(own_node, text) == f"raise sites=, list ids in the allow= of your Node, {command}"

@@ -28,6 +28,7 @@ from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.words import Word
+from p2pfl.remedy import Wording
 from p2pfl.rounds.secure.all_sites import AllSites, allowed_nodes
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.minimums import SiteMinimums
@@ -56,6 +57,7 @@ class PolicyCheck:
     """The trial that the node runs, if the course is one of a search."""
     has_own_roles: bool = False
     """Whether the program of this host adds roles to the course."""
+    wording: Wording = "command"
     has_own_noise: bool = False
     """See `SiteFacts.own_noise`."""
     own_kinds: frozenset[Reveals] = frozenset()
@@ -75,7 +77,7 @@ class PolicyCheck:
             if changes := self.changes(terms, offered):
                 return changes
             self.trial = offered.trial
-        site = replace(site, own_noise=self.has_own_noise, allowed=self._allowed)
+        site = replace(site, own_noise=self.has_own_noise, allowed=self._allowed, wording=self.wording)
         found = breaches(self.options, terms.with_train(self.own_train), site)
         if not any(breach.binding for breach in found):
             self._words = tuple(needed_words(self.options, terms.with_train(self.own_train), site))
@@ -99,7 +101,8 @@ class PolicyCheck:
         """Say once if others choose the members of this site's sums. Call it before the first value leaves."""
         if self._has_told_of_strangers:
             return
-        if event := strangers(self.options, terms, replace(site, allowed=self._allowed), self.options.identity):
+        site = replace(site, allowed=self._allowed, wording=self.wording)
+        if event := strangers(self.options, terms, site, self.options.identity):
             self._has_told_of_strangers = True
             self.node.emit(event)
 

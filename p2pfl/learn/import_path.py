@@ -7,7 +7,6 @@ import importlib.util
 import multiprocessing
 import os
 import sys
-import traceback
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -20,6 +19,7 @@ from typing import Any
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.system.declarations import signature_of
+from p2pfl.system.frames import lines_of
 from p2pfl.system.users_code import is_users_file
 
 __all__ = [
@@ -54,7 +54,7 @@ _imported: dict[str, tuple[str, str]] = {}  # the user's modules that import pat
 
 def failure(error: Exception, file: str) -> str:
     """Describes an error in the user's file, with the line where it happened."""
-    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == file]
+    lines = [line.number for line in lines_of(error) if line.file == file]
     where = f" at {file}, line {lines[-1]}" if lines else ""  # the message of a SyntaxError has the line
     return f"{type(error).__name__}{where}: {error}"
 
@@ -62,7 +62,7 @@ def failure(error: Exception, file: str) -> str:
 def failure_of(error: Exception) -> str:
     """Describes an error that code of the user raised, with the last line of the user's file."""
     ours = str(Path(__file__).parents[1])
-    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    files = [line.file for line in lines_of(error)]
     return failure(error, next((file for file in files if not file.startswith(ours)), ""))
 
 
@@ -228,13 +228,13 @@ def load_file(field: str, path: Path) -> ModuleType:
 
 def ended_by(action: str, error: SystemExit) -> ConfigError:
     """The error for code of the user that tries to end the process. `action` begins its sentence."""
-    stack = [*traceback.walk_tb(error.__traceback__)]
-    packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in stack]
+    stack = lines_of(error)
+    packages = [line.module.partition(".")[0] for line in stack]
     parser = next((at for at, package in enumerate(packages) if package in _PARSERS), None)
-    frame, line = stack[-1 if parser is None else parser - 1]
+    line = stack[-1 if parser is None else parser - 1]
     cause = "ends the program" if parser is None else "parses the command line, which has the options of p2pfl,"
     return ConfigError(
-        f"{action} {cause} at {frame.f_code.co_filename}, line {line}; move that under "
+        f"{action} {cause} at {line.file}, line {line.number}; move that under "
         '`if __name__ == "__main__":`, or move the code that the course names to a file of its own'
     )
 

@@ -1,6 +1,5 @@
 """Builds the model that a course names, for its data."""
 
-import traceback
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import replace
@@ -30,6 +29,7 @@ from p2pfl.learn.tasks.task import LOSSES, Task
 from p2pfl.learn.tasks.usual import ClassificationTask
 from p2pfl.learn.trial_run import explained_failures
 from p2pfl.system.declarations import signature_of
+from p2pfl.system.frames import lines_of
 
 __all__ = ["build_model", "build_module", "check_names", "task_of", "trial_batches"]
 
@@ -170,10 +170,10 @@ def _made(name: str, constructor: Callable[..., Any], keywords: Mapping[str, obj
     except SystemExit as error:
         raise ended_by(f"model.name: making {name}", error) from None
     except Exception as error:
-        within = traceback.extract_tb(error.__traceback__)[1:]
+        within = lines_of(error)[1:]
         if not within:  # the call itself failed, not the constructor's code
             raise ConfigError(
                 f"model {name!r} does not accept the given model.parameters: {error}; parameters named input_shape and "
                 "outputs are filled in automatically"
             ) from error
-        raise ConfigError(f"model {name!r} cannot be made: {failure(error, within[0].filename)}") from error
+        raise ConfigError(f"model {name!r} cannot be made: {failure(error, within[0].file)}") from error

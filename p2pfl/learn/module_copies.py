@@ -4,7 +4,6 @@
 of the original. It also drops gradient hooks, and leaves the weights of a scripted layer tied to the original's.
 """
 
-import gc
 from collections.abc import Callable, Mapping
 from copy import copy, deepcopy
 from functools import partial
@@ -18,6 +17,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.gradients import hooks_of, leaves_of, put_hooks
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.tensor_kinds import carry_kinds, is_same
+from p2pfl.system.collector import referents
 
 __all__ = ["copy_of", "flaw_of_copies", "moved_tensors"]
 
@@ -136,7 +136,7 @@ def _referents(value: object) -> list[Any]:
         named = map(value.__globals__.get, value.__code__.co_names)  # a hook in a notebook names its model so
         layers = [each for each in named if isinstance(each, (nn.Module, Tensor))]
         return [*(value.__closure__ or ()), value.__defaults__, value.__kwdefaults__, *layers]
-    return [] if isinstance(value, (type, ModuleType, Tensor)) else gc.get_referents(value)
+    return [] if isinstance(value, (type, ModuleType, Tensor)) else referents(value)
 
 
 def moved_tensors(module: nn.Module, device: torch.device, there: Mapping[int, Tensor]) -> Memo:

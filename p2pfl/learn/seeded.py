@@ -3,7 +3,6 @@
 If the process has not loaded torch, as a client that trains with numpy only, torch's generators are left out.
 """
 
-import gc
 import hashlib
 import multiprocessing
 import random
@@ -16,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.modules.internals import call_internal
+from p2pfl.system.collector import referring_instances
 
 __all__ = [
     "SecretSeed",
@@ -149,11 +149,8 @@ def restart_loaders() -> None:
     data = sys.modules.get("torch.utils.data")
     if data is None or not multiprocessing.active_children():  # the search takes some milliseconds
         return
-    kinds = [data.DataLoader]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    for found in gc.get_referrers(*kinds):
-        if type(found) in kinds and getattr(found, "persistent_workers", False):
+    for found in referring_instances(data.DataLoader):
+        if getattr(found, "persistent_workers", False):
             found._iterator = None  # its workers end with the last reference to it
 
 

@@ -1,6 +1,5 @@
 """Loads DeepSpeed's master weights: the float32 copy that it trains, and writes into the model at each step."""
 
-import gc
 import sys
 from collections.abc import Collection, Iterable
 from itertools import chain
@@ -10,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
+from p2pfl.system.collector import referring_instances
 
 __all__ = ["refresh_masters", "refuse_partitioned", "without_engine"]
 
@@ -53,4 +53,4 @@ def refresh_masters(tensors: Collection[Tensor]) -> None:
 def _optimizers_without_zero() -> list[Any]:
     """Nothing leads from a module to these optimizers, but the garbage collector knows the instances of a class."""
     kinds = tuple(getattr(sys.modules[home], name) for home, name in _WITHOUT_ZERO if home in sys.modules)
-    return [each for each in gc.get_referrers(*kinds) if issubclass(type(each), kinds)]
+    return referring_instances(*kinds)

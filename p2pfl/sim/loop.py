@@ -16,11 +16,11 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
-from pathlib import Path
 from typing import Any, cast
 
 from p2pfl.errors import CourseError, UserError
 from p2pfl.system.cores import sparing_cores
+from p2pfl.system.frames import place_of
 
 __all__ = ["Stalled", "VirtualLoop", "run_virtual"]
 
@@ -224,19 +224,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def who_waits(self) -> str:
         """Describe the running tasks, with the line of code where each waits."""
-        places = sorted(_place(task) for task in asyncio.all_tasks(self))
+        places = sorted(place_of(task) for task in asyncio.all_tasks(self))
         named = ", ".join(places[:_MAX_NAMED])
         if len(places) > _MAX_NAMED:
             return f"{named} and {len(places) - _MAX_NAMED} more"
         return named or "this loop"
-
-
-def _place(task: asyncio.Task[Any]) -> str:
-    frames = task.get_stack()
-    if not frames:
-        return task.get_name()
-    code = frames[-1].f_code
-    return f"{task.get_name()} in {code.co_qualname} ({Path(code.co_filename).name}:{frames[-1].f_lineno})"
 
 
 def run_virtual[ResultT](work: Coroutine[Any, Any, ResultT], start: float = 0.0) -> ResultT:

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import chain, compress, starmap
 from typing import Any
 
-__all__ = ["collect_less", "instances_of"]
+__all__ = ["collect_less", "instances_of", "is_frozen", "referents", "referring_instances"]
 
 _FULL_COLLECTION_PAUSE = 100  # in collections of the middle generation; loading torch and p2pfl takes about 80
 
@@ -22,6 +22,26 @@ def instances_of(base: type) -> list[Any]:
     choosing = compress(objects, map(partial(type.__subclasscheck__, base), map(type, objects)))
     emptying = starmap(objects.clear, [()])
     return list(chain(filling, choosing, emptying))[1:-1]
+
+
+def referring_instances(*bases: type) -> list[Any]:
+    """A quicker `instances_of` for classes that are written in Python, whose instances refer to them."""
+    kinds = [*bases]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return [each for each in gc.get_referrers(*kinds) if issubclass(type(each), bases)]
+
+
+def is_frozen(value: object) -> bool:
+    """Whether `gc.freeze` has hidden this object from the searches."""
+    # The youngest objects come first, so a new one is found at once. For the lazy steps, see `instances_of`.
+    generations = range(len(gc.get_threshold()))
+    return id(value) not in map(id, chain.from_iterable(map(gc.get_objects, generations)))
+
+
+def referents(value: object) -> list[Any]:
+    """The objects that this one holds directly."""
+    return gc.get_referents(value)
 
 
 def collect_less() -> None:

@@ -3,9 +3,10 @@
 import atexit
 import os
 import sys
-import threading
 from collections.abc import Callable
 from types import CodeType
+
+from p2pfl.system.frames import outermost_code
 
 __all__ = ["at_normal_exit"]
 
@@ -19,7 +20,7 @@ def at_normal_exit(act: Callable[[], None]) -> None:
     orderly end counts as normal.
     """
     process = os.getpid()
-    outermost = _outermost_code()
+    outermost = outermost_code()
     has_failed = False
 
     def note_unwinding(code: CodeType, offset: int, error: BaseException) -> None:
@@ -37,11 +38,3 @@ def at_normal_exit(act: Callable[[], None]) -> None:
         sys.monitoring.register_callback(tool, sys.monitoring.events.PY_UNWIND, note_unwinding)
         sys.monitoring.set_events(tool, sys.monitoring.events.PY_UNWIND)
     atexit.register(act_if_normal)
-
-
-def _outermost_code() -> CodeType | None:
-    """That of the main thread: the script, or the function that runs it."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    while frame is not None and frame.f_back is not None:
-        frame = frame.f_back
-    return None if frame is None else frame.f_code

@@ -478,22 +478,46 @@ def test_a_class_name_means_one_thing() -> None:
     assert {name for name, count in names.items() if count > 1} == in_programs_of_users
 
 
-FRAME_ATTRIBUTES = {"_getframe", "_current_frames", "f_back", "f_code", "f_locals", "tb_frame", "cr_frame", "gi_frame"}
-READERS_OF_CODE = {"ast", "dis", "linecache", "tokenize", "traceback"}
-INSPECTIONS = re.compile(r"gc\.get_|inspect\.\w*(frame|source|stack|trace)")
+# -- frames, the heap and source text ----------------------------------------------------------------------------------
+
+MAY_INSPECT = {
+    "system.frames": "errors name the user's line, and trainers and optimizers do not tell their hooks who calls them",
+    "system.collector": "nothing leads from a model to its optimizers, its loaders or the layers that share a tensor",
+    "course.simulation.profile": "a profile samples the stacks of all threads",
+    "course.message_flow.sends": "the check of a message flow finds what a role sends, without running it",
+    "course.references": "a course from elsewhere may name only what a local file defines, which must not run before",
+    "course.tuning.fingerprint": "a search must not resume after the user's function or its globals have changed",
+    "learn.import_path": "a file with relative imports must be loaded as a part of its package",
+    "rounds.own_halves": "an attribute that an algorithm assigns, and does not name, would be lost in a restart",
+    "script.simulation.preloading": "simulated sites share the libraries that a script imports, before it runs",
+    "terminal.options": "the help of an option is the docstring of its field, which Python does not keep",
+}
+FRAME_ATTRIBUTES = {
+    "_getframe", "_current_frames", "f_back", "f_code", "f_globals", "f_locals", "tb_frame", "cr_frame", "gi_frame",
+    "ag_frame", "get_stack",
+}  # fmt: skip
+INSPECTIONS = re.compile(
+    r"gc\.get_(objects|refer)|inspect\.\w*(frame|source|stack|trace)|traceback\.(extract|walk)_"
+    r"|ast\.parse|(dis|linecache)\b|tokenize\.\w*(open|tokenize|tokens)"
+)
+
+
+def _inspections(module: Module) -> set[str]:
+    used = {name for name, _, _ in module.imports}
+    used |= {ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute)}
+    return {name for name in used if name.rpartition(".")[2] in FRAME_ATTRIBUTES or INSPECTIONS.match(name)}
+
+
+@pytest.mark.smoke
+def test_only_the_listed_modules_read_frames_the_heap_or_source_text() -> None:
+    found = {module.name: names for module in MODULES if (names := _inspections(module))}
+    assert not {name: found[name] for name in found.keys() - MAY_INSPECT}, "use system.frames or system.collector"
+    assert not MAY_INSPECT.keys() - found, "these need no exception any more"
 
 
 @pytest.mark.smoke
 def test_no_result_depends_on_frames_the_heap_or_source_text() -> None:
     """These folders decide what is computed and what leaves a site, and such evidence is only ever a guess."""
-    found = []
     for module in MODULES:
-        if module.folder not in ("sums", "peer_protocol", "consensus"):
-            continue
-        used = {name for name, _, _ in module.imports}
-        used |= {ast.unparse(node) for node in module.nodes if isinstance(node, ast.Attribute)}
-        for name in used:
-            parts = name.split(".")
-            if parts[0] in READERS_OF_CODE or parts[-1] in FRAME_ATTRIBUTES or INSPECTIONS.match(name):
-                found.append((module.name, name))
-    assert not found
+        if module.folder in ("sums", "peer_protocol", "consensus"):
+            assert not {module.name, *(name for name, _, _ in module.ours)} & MAY_INSPECT.keys(), module.name

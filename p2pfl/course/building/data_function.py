@@ -59,9 +59,9 @@ def called(what: str, function: Callable[..., Any], arguments: dict[str, Any]) -
 def described(function: Callable[..., Any], error: Exception) -> str:
     """Describes an error of the user's code, with its line."""
     try:
-        file = inspect.getsourcefile(function) or ""
+        file = inspect.getfile(function)
     except TypeError:  # an object that can be called
-        file = inspect.getsourcefile(type(function)) or ""
+        file = inspect.getfile(type(function))
     text = str(error)
     if "Original Traceback" not in text:
         return failure(error, file)

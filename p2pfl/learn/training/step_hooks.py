@@ -1,9 +1,7 @@
 """Hooks before each step of the optimizers that the user builds, and the check that such a step is one of SGD."""
 
-import inspect
 import math
 import threading
-import traceback
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
@@ -13,6 +11,7 @@ from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from p2pfl.errors import require
+from p2pfl.system.frames import callers_values
 
 __all__ = ["StepArguments", "StepHook", "own_groups", "require_sgd"]
 
@@ -61,8 +60,7 @@ def _is_within_own_step(optimizer: Optimizer) -> bool:
     if type(optimizer).__module__.startswith("torch.optim."):  # this saves the walk up the stack
         return False
     hooked = Optimizer.profile_hook_step(Optimizer.step).__code__  # of the function in which torch calls the hooks
-    steps = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code is hooked)
-    return sum(frame.f_locals["args"][0] is optimizer for frame in steps) > 1
+    return sum(arguments[0] is optimizer for arguments in callers_values("args", hooked)) > 1
 
 
 def own_groups(optimizer: Optimizer) -> list[tuple[dict[str, Any], list[Tensor]]]:

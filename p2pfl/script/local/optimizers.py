@@ -19,9 +19,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 from p2pfl.modules.stateful import is_scheduler
-from p2pfl.script.local.optimizer_search import instances, is_hidden, is_optimizer, schedulers_of
+from p2pfl.script.local.optimizer_search import is_optimizer, schedulers_of
 from p2pfl.script.local.optimizer_state import OptimizerState
 from p2pfl.script.local.scalers import OwnScaler
+from p2pfl.system.collector import is_frozen, referring_instances
 
 __all__ = ["FoundOptimizers", "LoopTensors"]
 
@@ -152,7 +153,7 @@ class FoundOptimizers:
     # -- before the first round --------------------------------------------------------------------------------------
 
     def _search(self) -> None:
-        found = [*instances(Optimizer, LRScheduler, torch.amp.GradScaler), *self._local]
+        found = [*referring_instances(Optimizer, LRScheduler, torch.amp.GradScaler), *self._local]
         unnamed = [each for each in found if is_optimizer(each) and each not in self._named]
         own = [*self._named, *filter(self._trains, unnamed)]
         free = [each for each in unnamed if each not in own and not _loops_trained_by(each)]
@@ -270,7 +271,7 @@ class FoundOptimizers:
             is_complete = "initial_lr" not in state.param_groups[0] or any(map(is_scheduler, self._local))
         else:
             is_complete = state in self._older
-        if not is_complete and is_hidden(optimizer):
+        if not is_complete and is_frozen(optimizer):
             cause = f"gc.freeze() hides the {state.kinds}, and any scheduler or GradScaler beside it"
             self.problem = cause, "name all of these in local="
 
@@ -290,7 +291,7 @@ class FoundOptimizers:
         self._keep(state)
         if "initial_lr" in state.param_groups[0] and not state.schedulers:  # a scheduler has been built since
             gc.collect()  # that of the round before may be garbage, and a new one has made no step yet
-            for each in schedulers_of(state.optimizer(), instances(LRScheduler)):
+            for each in schedulers_of(state.optimizer(), referring_instances(LRScheduler)):
                 if getattr(each, "last_epoch", 0) > 0:
                     self.problem = (
                         f"the {type(each).__name__} is built within the loop and kept",

@@ -6,11 +6,11 @@ All other errors keep their tracebacks, and so does a program that only imports 
 
 import logging
 import sys
-import traceback
 from pathlib import Path
 from types import TracebackType
 
 from p2pfl.errors import CourseError, JournalError, ListenFailed, MethodFailed, P2pflError, UserError
+from p2pfl.system.frames import CodeLine, lines_of
 from p2pfl.system.users_code import is_users_file
 from p2pfl.terminal.exit_codes import exit_of
 
@@ -23,8 +23,8 @@ def refusal_line(error: BaseException) -> str:
     """A line such as "train.py:12: error: ...", and the error's notes. Empty if the error needs its traceback."""
     if not isinstance(error, _EXPECTED) or isinstance(error, MethodFailed) or _follows_users_error(error):
         return ""
-    frames = _users_frames(error)
-    place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}: " if frames else ""
+    lines = _users_lines(error)
+    place = f"{Path(lines[-1].file).name}:{lines[-1].number}: " if lines else ""
     return "\n".join([f"{place}error: {error}", *getattr(error, "__notes__", ())])
 
 
@@ -46,8 +46,8 @@ def show_refusals_as_lines(*, is_logged: bool) -> None:
     sys.excepthook = show
 
 
-def _users_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    return [frame for frame in traceback.extract_tb(error.__traceback__) if is_users_file(frame.filename)]
+def _users_lines(error: BaseException) -> list[CodeLine]:
+    return [line for line in lines_of(error) if is_users_file(line.file)]
 
 
 def _follows_users_error(error: BaseException) -> bool:
@@ -55,4 +55,4 @@ def _follows_users_error(error: BaseException) -> bool:
     earlier = error.__cause__ or error.__context__
     if earlier is None or isinstance(earlier, P2pflError):
         return False
-    return bool(_users_frames(earlier))
+    return bool(_users_lines(earlier))

@@ -37,6 +37,7 @@ from p2pfl.script.simulation.script_host import ScriptHost
 from p2pfl.script.simulation.stand_ins import on_virtual_time
 from p2pfl.script.simulation.turns import ScriptLoop, awaited
 from p2pfl.system.atomic import SKIPS_SYNCS
+from p2pfl.system.collector import instances_of
 from p2pfl.system.forks import keep_from_children
 
 __all__ = ["run_member"]
@@ -103,7 +104,7 @@ def _clean_up(preloaded: set[str], *, waits_for_threads: bool) -> None:
     if waits_for_threads:
         threading._shutdown()  # type: ignore[attr-defined]  # multiprocessing ends its children in the same way
     atexit._run_exitfuncs()
-    for file in (each for each in gc.get_objects() if type(each) in (io.TextIOWrapper, io.BufferedWriter)):
+    for file in (*instances_of(io.TextIOWrapper), *instances_of(io.BufferedWriter)):
         with suppress(OSError, ValueError):  # it is closed
             file.flush()
     for name in sys.modules.keys() - preloaded:
@@ -114,10 +115,9 @@ def _clean_up(preloaded: set[str], *, waits_for_threads: bool) -> None:
 
 def _traceback_of(error: BaseException) -> str:
     """The error as Python would print it, from the script's first frame on."""
-    trace = error.__traceback__
-    while trace is not None and not is_users_file(trace.tb_frame.f_code.co_filename):
-        trace = trace.tb_next
-    report = traceback.TracebackException(type(error), error, trace)
+    report = traceback.TracebackException.from_exception(error)
+    while report.stack and not is_users_file(report.stack[0].filename):
+        report.stack.pop(0)
     while isinstance(error, P2pflError) and report.stack and not is_users_file(report.stack[-1].filename):
         report.stack.pop()  # its sentence says all
     return "".join(report.format())

@@ -1,7 +1,6 @@
 """Replaces the clocks and the event loop of the standard library for the code of a simulated script."""
 
 import asyncio
-import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
@@ -10,6 +9,7 @@ from typing import Any
 
 from p2pfl.script.simulation.member import ScriptStart
 from p2pfl.script.simulation.process_state import is_users_file
+from p2pfl.system.frames import callers_file
 
 __all__ = ["on_virtual_time", "replacing"]
 
@@ -41,7 +41,7 @@ def replacing(module: object, **stand_ins: object) -> Iterator[None]:
 def _calling_script() -> ScriptStart | None:
     """The script whose own code has called the stand-in. A library may wait for something real."""
     start = ScriptStart.current()
-    caller = sys._getframe(2).f_code.co_filename
+    caller = callers_file(2)
     return start if start is not None and start.turns.is_current and is_users_file(caller) else None
 
 
@@ -56,7 +56,7 @@ def _sleep(real: Callable[[float], None], seconds: float) -> None:
 def _clock(real: Callable[[], float]) -> float:
     """A script's clock must see its sleeps. Real time counts too, or a loop that computes for a second never ends."""
     start = ScriptStart.current()
-    if start is None or not is_users_file(sys._getframe(1).f_code.co_filename):
+    if start is None or not is_users_file(callers_file(1)):
         return real()
     return real() + start.clock()
 

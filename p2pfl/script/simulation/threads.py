@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import inspect
 import logging
 import signal
 import sys
@@ -26,6 +25,7 @@ from p2pfl.script.simulation.turns import Killed, ScriptThread
 from p2pfl.script.simulation.wiring import count_pings, signer_of
 from p2pfl.script.simulation.world import ScriptFailed, ScriptWorld
 from p2pfl.system.atomic import SKIPS_SYNCS
+from p2pfl.system.frames import is_importing
 from p2pfl.terminal.labelled_output import LabelledLines
 
 __all__ = ["sharing_process"]
@@ -138,10 +138,7 @@ class _ThreadStart(ScriptHost):
     @property
     def blocks_others(self) -> bool:
         """True within an `import`, since the next member would wait for Python's lock of that module."""
-        frame = inspect.currentframe()
-        while frame is not None and frame.f_code.co_name != "_find_and_load":
-            frame = frame.f_back
-        return frame is not None
+        return is_importing()
 
     def claim(self, named: Any, *, may_be_constant: bool = False) -> None:
         (self._owners.claim_if_changing if may_be_constant else self._owners.claim)(self._key, named)

@@ -6,7 +6,6 @@ import os
 import re
 import sys
 import tomllib
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
@@ -15,6 +14,7 @@ from typing import Any, Literal
 
 from p2pfl.errors import ConfigError, needs_package, require, unknown
 from p2pfl.learn.import_path import failure
+from p2pfl.system.frames import lines_of
 from p2pfl.text import decode_text
 
 __all__ = ["FlowerProject", "Setting", "app_table", "arguments_of", "flat", "import_flower", "read_settings"]
@@ -79,7 +79,7 @@ class FlowerProject:
         try:
             found: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
         except Exception as error:  # the user's own code may raise anything
-            files = (frame.filename for frame in reversed(traceback.extract_tb(error.__traceback__)))
+            files = (line.file for line in reversed(lines_of(error)))
             cause = failure(error, next((file for file in files if file.startswith(folder)), ""))
             mend = "install the app's dependencies" if isinstance(error, ImportError) else "correct the app"
             raise ConfigError(f"{field} cannot be imported: {cause}; {mend}") from error

@@ -24,7 +24,7 @@ def check_server_memory(setup: Setup, seat: int, warn: Callable[[str], None]) ->
     if config.model.name != OWN_MODEL or not isinstance(course, FedAvgSettings):
         return
     sites = set(training_seats(config, graph))
-    if seat in sites:
+    if seat in sites or seat >= graph.n:  # A site that joins later has a seat beyond the first graph.
         return
     clients = graph.degree(seat) - 1 if seat else graph.degree(seat)  # an edge server has a link to its server too
     updates = course.rules.asked(clients)

@@ -23,6 +23,7 @@ from p2pfl.script.course_backend.model_desk import FetchedModel
 from p2pfl.script.course_backend.results import ScriptResults, unpacked
 from p2pfl.script.course_backend.whereabouts import Whereabouts
 from p2pfl.sums.exact.messages import bulk, bytes_of
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
@@ -53,16 +54,18 @@ class EndWatch:
 
     @property
     def is_alone(self) -> bool:
-        """Whether a site of gossip has no other to train with. Its rounds would make a model of its own data alone."""
+        """Whether a site of gossip has too few others to train with. Its rounds would have only its own data."""
         if self._course.has_server or len(self._course.sites) == 1:
             return False
         # After a site has left early, the rest may go on however few they are, unless others have finished the run.
         if self._places.has_anyone_left_early and not (self._places.has_anyone_finished or self._ends):
             return False
         # A site that hangs is linked too, but sends no model.
-        return not any(
-            self._meeting.is_at_work(peer) for peer in self._node.peers if peer.id not in self._node.dismissed
-        )
+        awake = [peer for peer in self._node.peers if peer.id not in self._node.dismissed]
+        company = sum(map(self._meeting.is_at_work, awake))
+        # Two masked sites can make no sum, and would wait for each other instead of for the end.
+        needed = min(FEWEST_MASKED, len(self._course.sites)) if self._course.is_masked else 2
+        return 1 + company < needed
 
     @property
     def is_over(self) -> bool:

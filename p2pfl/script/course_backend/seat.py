@@ -375,8 +375,9 @@ class ScriptSeat:
         self.attendance.exchange.open()  # It ends with the node, which serves only this run.
 
     def _late_sites(self) -> dict[str, str]:
-        """Sites that have finished are not late, and `p2pfl leave-out` would not help."""
-        return {} if self.missed.is_left_behind else self.places.late()
+        """A site of gossip that is alone names none. They may have finished, and leaving all out would not help."""
+        has_begun = self.home.facts.rounds is not None
+        return {} if has_begun and self.missed.is_alone else self.places.late()
 
     async def await_company(self) -> None:
         """Wait while a site of gossip is alone. If the others have finished, `run_course` cancels the caller."""

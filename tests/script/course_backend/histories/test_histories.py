@@ -101,6 +101,7 @@ def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
         ("ring", 78),  # another site returns after the end, and finds only the one that hangs
         ("torus", 19),  # it would call a finished site late
         ("torus", 24),  # it adds for itself, and would refuse a call whose result the others have stored
+        ("torus", 64),  # two late sites would wait for each other's sum
     ],
 )
 def test_a_hung_site_of_gossip_wakes_after_the_end(topology, seed):

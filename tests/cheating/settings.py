@@ -13,8 +13,10 @@ from p2pfl import Identity, RemoteProtocolError, SumLost, run_virtual
 from p2pfl.consensus.messages import Endorse, Follow
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.node.spread.grid import runs_of
+from p2pfl.peer_protocol.calls.masked_steps import StepOutcome
 from p2pfl.peer_protocol.calls.results import LostSum
-from p2pfl.peer_protocol.calls.step_maker import GroupStep, StepMaker, _Outcome
+from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import GroupStep
 from p2pfl.peer_protocol.calls.step_messages import BeginSum, FetchTree, GiveUpSums
 from p2pfl.rounds.election.course_hosts import CourseHosts
 from p2pfl.rounds.election.finishing import PeerMasks
@@ -39,14 +41,14 @@ class GroupLeader(MockLeader):
         others = {number: node for number, node in sorted(hosts.nodes.items()) if node is not maker._node}
         honest = [node.id for number, node in others.items() if number < len(hosts.addresses)]
         twins = [node.transport.signer for node in others.values() if node.id not in honest]
-        super().__init__(maker._node, honest, twins, maker._slicing if is_sliced else None, oracle)
+        super().__init__(maker._node, honest, twins, maker.masked._slicing if is_sliced else None, oracle)
         self.stranger = IdentitySigner(Identity.from_seed(bytes(32)))
         self.told = hosts.told
         self.value_of = values.__getitem__
         self._hosts = hosts
         self._maker = maker
         self._commits = maker._commits
-        self._call = maker._member._call
+        self._call = maker._members._member._call
 
     def member(self, member_id):
         """The role of an honest member, for a test that needs its secrets."""
@@ -81,28 +83,29 @@ class GroupLeader(MockLeader):
 
     async def claim_loss(self):
         for member in self.honest:
-            await self.ask(member, GiveUpSums([self._ticket(member), *self._maker.reports[member].sessions], "lost"))
+            sessions = self._maker._members.reports[member].sessions
+            await self.ask(member, GiveUpSums([self._ticket(member), *sessions], "lost"))
         await asyncio.sleep(3)
 
     async def commit_loss(self):
         """It names no session, so that no member is told that its value was in the lost sum."""
-        await self._maker.lose(LostSum("", None, "lost"))
+        await self._maker.losses.lose(LostSum("", None, "lost"))
         await asyncio.sleep(3)
 
     async def give_up_call(self):
         """Free the members whose values are bound to the members of a lost sum."""
-        await self._maker.lose(LostSum("", self._call.id, "lost", given_up_at=self._commits.state.version))
+        await self._maker.losses.lose(LostSum("", self._call.id, "lost", given_up_at=self._commits.state.version))
         await asyncio.sleep(3)
 
     async def commit_another_start(self):
         start = self._commits.state.newest
         step = GroupStep(start.call, self._call.layout, {})
-        result = await self._maker._result(step, _Outcome(np.zeros_like(start.content), start.seats))
+        result = await self._maker._result(step, StepOutcome(np.zeros_like(start.content), start.seats))
         await self._commits.propose(self.node, self._commits.state_after(result))
         await asyncio.sleep(1)
 
     def _ticket(self, member):
-        return self._maker.reports[member].status.ticket
+        return self._maker._members.reports[member].status.ticket
 
 
 async def certify_two_starts(maker, step, victim):

@@ -9,7 +9,8 @@ import pytest
 
 from p2pfl import Policy, PolicyError
 from p2pfl.errors import AggregationAborted, SumLost
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.masked_steps import MaskedSteps
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.sums.encoding import packed_ranges, unpacked_ranges
 from p2pfl.sums.masked import leader
 from p2pfl.sums.masked.member import AggregationLeft
@@ -44,14 +45,14 @@ def forge(monkeypatch, place, number):
 
 def before_masking(monkeypatch, act):
     """Await `act` with the requests of each stage `mask`, before they are sent."""
-    ask_stage = StepMaker._ask_stage
+    ask_stage = StepMembers.ask_stage
 
-    async def asking(maker, requests, take):
+    async def asking(members, requests, take):
         if any(isinstance(request, Mask) for request in requests.values()):
             await act(requests)
-        await ask_stage(maker, requests, take)
+        await ask_stage(members, requests, take)
 
-    monkeypatch.setattr(StepMaker, "_ask_stage", asking)
+    monkeypatch.setattr(StepMembers, "ask_stage", asking)
 
 
 def mean(group, number):
@@ -142,7 +143,7 @@ async def test_the_next_leader_finishes_a_sum_with_an_equal_tensor(way, monkeypa
         is_revealed.set()
         await asyncio.Event().wait()
 
-    once(monkeypatch, StepMaker, "_outcome", hang)
+    once(monkeypatch, MaskedSteps, "_outcome", hang)
     for number in range(4):
         hosts.start(number, lambda group, n: group.average([VALUES[0], VALUES[n]], weight=1))
     await is_revealed.wait()

@@ -9,8 +9,8 @@ import pytest
 
 from p2pfl.consensus import seating
 from p2pfl.errors import CourseError
-from p2pfl.peer_protocol.calls.caller import GroupCaller
 from p2pfl.peer_protocol.calls.commits import Commits
+from p2pfl.peer_protocol.calls.reporter import StatusReporter
 from p2pfl.peer_protocol.member import forks
 from p2pfl.peer_protocol.member.forks import CommittedPast, RunForked
 from tests.peer_protocol.members import Hosts, consenting, until
@@ -180,14 +180,14 @@ async def test_a_value_from_a_replaced_model_does_not_count_in_the_result_of_the
 
 @pytest.mark.slow
 async def test_the_leader_adds_no_value_from_another_state_of_its_version(monkeypatch):
-    report_of = GroupCaller._report_of
+    report_of = StatusReporter._report_of
 
-    def with_other_stamp(caller, status, term):
-        report = report_of(caller, status, term)
-        return replace(report, stamp=0) if caller._node.name == "host2" and status.version == 2 else report
+    def with_other_stamp(reporter, status, *further):
+        report = report_of(reporter, status, *further)
+        return replace(report, stamp=0) if reporter._node.name == "host2" and status.version == 2 else report
 
     async def script(group, number):
         return [await group.sum(1) for _ in range(3)]
 
-    monkeypatch.setattr(GroupCaller, "_report_of", with_other_stamp)
+    monkeypatch.setattr(StatusReporter, "_report_of", with_other_stamp)
     assert await Hosts(3, masked=False).run(script) == [[3, 3, 2]] * 3

@@ -6,7 +6,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.status.notices import LoopLeftAlone
 from tests.peer_protocol.members import Hosts, consenting
 from tests.peer_protocol.sites import Sites
@@ -16,14 +16,14 @@ pytestmark = pytest.mark.slow
 
 async def test_a_member_that_freezes_while_it_is_given_its_round_goes_on_once_it_thaws(monkeypatch):
     hosts = Hosts(4, latency=0.05, masked=False)
-    dismiss = StepMaker.dismiss
+    dismiss = StepMembers.dismiss
 
-    async def freeze_first(maker, requests):
+    async def freeze_first(members, requests):
         if any(peer.name == "host3" for peer in requests):
             monkeypatch.undo()
             hosts.network.partition(hosts.nodes[3].id, [hosts.nodes[each].id for each in range(3)])
             asyncio.get_running_loop().call_later(100, hosts.network.heal)
-        return await dismiss(maker, requests)
+        return await dismiss(members, requests)
 
     async def script(group, number):
         group.node.announce_pauses()  # so its links outlast the silence
@@ -33,7 +33,7 @@ async def test_a_member_that_freezes_while_it_is_given_its_round_goes_on_once_it
             await each.average()
         return len(group.contributors)
 
-    monkeypatch.setattr(StepMaker, "dismiss", freeze_first)
+    monkeypatch.setattr(StepMembers, "dismiss", freeze_first)
     assert await hosts.run(script, seconds=130) == [4] * 4
 
 

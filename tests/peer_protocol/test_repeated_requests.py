@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.errors import AggregationAborted, RemoteError
 from p2pfl.peer_protocol.calls.call import CallVector
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.sliced import slicing
 from tests.peer_protocol.members import Hosts, all_of
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 async def signatures_of_repeats(monkeypatch, *, is_concurrent):
     """Ask one member twice for its masked vector. A signature covers the vector's hash; None stands for a refusal."""
-    ask_stage = StepMaker._ask_stage
+    ask_stage = StepMembers.ask_stage
     found = []
 
     async def ask(peer, request):
@@ -26,10 +26,10 @@ async def signatures_of_repeats(monkeypatch, *, is_concurrent):
         except RemoteError:
             found.append(None)
 
-    async def repeating(maker, requests, take):
+    async def repeating(members, requests, take):
         peer, request = list(requests.items())[-1]
         if found or not isinstance(request, Mask):
-            return await ask_stage(maker, requests, take)
+            return await ask_stage(members, requests, take)
         if is_concurrent:
             await all_of(ask(peer, request), ask(peer, request))
         else:
@@ -37,7 +37,7 @@ async def signatures_of_repeats(monkeypatch, *, is_concurrent):
             await ask(peer, request)
         raise AggregationAborted("the leader begins again")
 
-    monkeypatch.setattr(StepMaker, "_ask_stage", repeating)
+    monkeypatch.setattr(StepMembers, "ask_stage", repeating)
     flags = np.random.default_rng(0).random((4, 200)) < 0.5
     await Hosts(4).run(lambda group, number: group.sum(flags[number]))
     return found

@@ -15,8 +15,11 @@ from p2pfl.peer_protocol.calls.adder import CallAdder, SumNotRepeated
 from p2pfl.peer_protocol.calls.call_wait import CallWait
 from p2pfl.peer_protocol.calls.choice import CallChoice
 from p2pfl.peer_protocol.calls.history import CallHistory
+from p2pfl.peer_protocol.calls.masked_steps import MaskedSteps
+from p2pfl.peer_protocol.calls.repeats import LostSums
 from p2pfl.peer_protocol.calls.results import LostSum
 from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.calls.step_messages import BeginSum, CheckMembers, EndCall, FetchTree
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Mask, Share
@@ -169,7 +172,7 @@ async def test_a_leader_gets_no_second_sum_of_other_sites(dropped_from, restarts
     async def no_objection(*_):
         return None
 
-    monkeypatch.setattr(StepMaker, "_as_promised", lambda maker, step: step)
+    monkeypatch.setattr(LostSums, "as_promised", lambda losses, step: step)
     monkeypatch.setattr(CallAdder, "_object_to_absences", no_objection)
     hosts = Hosts(7, tmp_path, may_be_left_out=True)
     is_lost = calling_lost(monkeypatch)
@@ -189,14 +192,14 @@ async def test_a_leader_gets_no_second_sum_of_other_sites(dropped_from, restarts
 
 @pytest.mark.smoke
 async def test_a_masked_value_is_bound_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
-    async def lose_another(maker, *_, **__):
-        await maker.lose(LostSum("another", None, ""))
+    async def lose_another(losses, *_, **__):
+        await losses.lose(LostSum("another", None, ""))
         await hosts.kill((hosts.leader + 1) % 4)
 
     async def fail(_):
         raise AggregationAborted("nobody has revealed")
 
-    monkeypatch.setattr(StepMaker, "_give_up", lose_another)
+    monkeypatch.setattr(LostSums, "give_up", lose_another)
     once(monkeypatch, FinishableSum, "_ask_to_reveal", fail)
     hosts = Hosts(4, may_be_left_out=True)
     for number in range(4):
@@ -247,15 +250,15 @@ async def test_the_members_wait_for_a_host_that_works_even_if_the_leader_does_no
 
 def skipping(monkeypatch, kind, times, among=4):
     """The leader keeps a request from the last member."""
-    ask = StepMaker._ask
+    ask = StepMembers.ask
     left = iter(range(times))
 
-    async def without_the_last(maker, requests, take):
+    async def without_the_last(members, requests, take):
         if len(requests) == among and isinstance(next(iter(requests.values())), kind) and next(left, None) is not None:
             requests = dict(list(requests.items())[:-1])
-        return await ask(maker, requests, take)
+        return await ask(members, requests, take)
 
-    monkeypatch.setattr(StepMaker, "_ask", without_the_last)
+    monkeypatch.setattr(StepMembers, "ask", without_the_last)
 
 
 @pytest.mark.parametrize("kind", [BeginSum, Mask])
@@ -264,7 +267,7 @@ async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatc
         return 0
 
     skipping(monkeypatch, kind, times=1)
-    monkeypatch.setattr(StepMaker, "_check_members", unchecked)
+    monkeypatch.setattr(MaskedSteps, "_check_members", unchecked)
     ends = await Hosts(4, may_be_left_out=True).run(count_rows)
     assert ends == [15] * 4
 
@@ -272,16 +275,16 @@ async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatc
 @pytest.mark.smoke
 @pytest.mark.parametrize("seats", [[(0, 1)], [(100, 300)]], ids=["few", "many"])
 async def test_a_false_size_of_the_sum_excuses_no_host(seats, monkeypatch):
-    check = StepMaker._check_members
+    check = MaskedSteps._check_members
 
-    async def lying(maker, nonce, members):
-        for peer in set(members) - {maker.own}:
+    async def lying(masked, nonce, members):
+        for peer in set(members) - {masked._members.own}:
             await peer.ask(CheckMembers(nonce, seats))
-        await maker._member.answer(CheckMembers(nonce, seats), maker.own)
-        return await check(maker, nonce, members)
+        await masked._members._member.answer(CheckMembers(nonce, seats), masked._members.own)
+        return await check(masked, nonce, members)
 
     skipping(monkeypatch, BeginSum, times=1)
-    monkeypatch.setattr(StepMaker, "_check_members", lying)
+    monkeypatch.setattr(MaskedSteps, "_check_members", lying)
     assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
 
 
@@ -312,7 +315,7 @@ async def test_a_barred_host_is_invited_again_if_the_others_insist(monkeypatch):
 
     async def barring(maker, step):
         monkeypatch.setattr(StepMaker, "make", make)
-        maker.retries.bar([list(step.calls)[-1].id])
+        maker._members.retries.bar([list(step.calls)[-1].id])
 
     monkeypatch.setattr(StepMaker, "make", barring)
     assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
@@ -328,7 +331,7 @@ async def test_a_leader_gets_the_first_weights_of_one_other_member_at_most(is_at
 
     async def fetch(maker, peer):
         with suppress(P2pflError):
-            fetched.append(await peer.ask(FetchTree(maker.reports[peer.id].status.ticket)))
+            fetched.append(await peer.ask(FetchTree(maker._members.reports[peer.id].status.ticket)))
 
     async def greedy(maker, step):
         fetches = [fetch(maker, peer) for peer in maker._commits.consensus.members() * 2]
@@ -351,7 +354,7 @@ async def test_ending_the_call_of_a_member_that_has_given_gets_no_further_weight
 
     async def greedy(maker, step):
         for peer in maker._commits.consensus.members():
-            ticket = maker.reports[peer.id].status.ticket
+            ticket = maker._members.reports[peer.id].status.ticket
             with suppress(P2pflError):
                 fetched.append(await peer.ask(FetchTree(ticket)))
                 await peer.ask(EndCall(ticket, "passed"))
@@ -378,9 +381,9 @@ async def test_the_next_attempt_takes_the_first_weights_that_have_left_already(m
 
     async def from_the_last(maker, step):
         monkeypatch.setattr(StepMaker, "make", make)
-        last = max(maker._commits.consensus.members(), key=maker.seat_of)
+        last = max(maker._commits.consensus.members(), key=maker._members.seat_of)
         givers.append(last.id)
-        await maker._plain(replace(step, calls={last: maker.reports[last.id].status.ticket}))
+        await maker._plain(replace(step, calls={last: maker._members.reports[last.id].status.ticket}))
         await asyncio.sleep(1)
 
     async def program(group, number):

@@ -9,8 +9,9 @@ import pytest
 
 from p2pfl import Policy, SumLost
 from p2pfl.errors import AggregationAborted
+from p2pfl.peer_protocol.calls.masked_steps import MaskedSteps
 from p2pfl.peer_protocol.calls.misses import MeanMissed
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.status.counts import MeansCounted
 from p2pfl.sums.masked.messages import Mask
 from tests.peer_protocol.members import Hosts, consenting, once, until
@@ -131,7 +132,7 @@ async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other
     async def lose(_):
         raise AggregationAborted("too few have helped to unmask")
 
-    once(monkeypatch, StepMaker, "_outcome", lose)
+    once(monkeypatch, MaskedSteps, "_outcome", lose)
     hosts = Hosts(4, tmp_path)
     start_all(hosts, program)
     await asyncio.sleep(5)
@@ -142,14 +143,14 @@ async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other
 
 @consenting
 async def test_a_death_during_the_masking_leaves_no_value_in_a_sum_that_its_policy_forbids(tmp_path, monkeypatch):
-    ask_stage = StepMaker._ask_stage
+    ask_stage = StepMembers.ask_stage
 
-    async def with_a_death(maker, requests, take):
+    async def with_a_death(members, requests, take):
         if 4 in hosts.tasks and any(isinstance(request, Mask) for request in requests.values()):
             await hosts.kill(4)
-        await ask_stage(maker, requests, take)
+        await ask_stage(members, requests, take)
 
-    monkeypatch.setattr(StepMaker, "_ask_stage", with_a_death)
+    monkeypatch.setattr(StepMembers, "ask_stage", with_a_death)
     hosts = Hosts(9, tmp_path)
     for number in range(9):
         hosts.start(number, lambda group, n: group.sum(10**n), policy=Policy(min_cohort=8) if number == 3 else None)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.node.spread import spreader
-from p2pfl.peer_protocol.calls.caller import GroupCaller
+from p2pfl.peer_protocol.calls.reporter import StatusReporter
 from p2pfl.peer_protocol.calls.steps import StepLeader
 from tests.peer_protocol.members import Hosts
 
@@ -62,7 +62,7 @@ async def test_the_leader_hears_of_work_that_takes_a_while(monkeypatch):
         await group.sum(1)
         await asyncio.sleep(4 * LATENCY)
         (leader,) = (each for each in leaders if each.is_followed)
-        phases = [report.status.phase for report in leader.maker.reports.values()]
+        phases = [report.status.phase for report in leader.members.reports.values()]
         await asyncio.sleep(4 * LATENCY)
         return phases
 
@@ -71,8 +71,8 @@ async def test_the_leader_hears_of_work_that_takes_a_while(monkeypatch):
 
 async def test_a_call_with_a_number_is_reported_once(monkeypatch):
     tickets = []
-    tell = GroupCaller._tell
-    monkeypatch.setattr(GroupCaller, "_tell", lambda *given: tickets.append(given[2].status.ticket) or tell(*given))
+    tell = StatusReporter._tell
+    monkeypatch.setattr(StatusReporter, "_tell", lambda *given: tickets.append(given[2].status.ticket) or tell(*given))
 
     async def program(group, number):
         for step in range(3):

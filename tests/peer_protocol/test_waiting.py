@@ -10,7 +10,7 @@ from p2pfl import ConfigError, Group, HandlerFailed, MemoryNetwork, Node
 from p2pfl.consensus.events import LeaderStalled
 from p2pfl.peer_protocol.calls.call import CallVector
 from p2pfl.peer_protocol.calls.commits import Commits
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.status.counts import MeansCounted
 from p2pfl.sums.masked.leader import MaskedSum
 from tests.peer_protocol.members import Hosts, consenting, once, until
@@ -270,7 +270,7 @@ async def test_with_patience_a_sum_begins_again_for_a_member_that_dies_within_it
 
     sites = Sites(Hosts(4, tmp_path, patience=300, masked=masked), 2)
     await sites.reach(1)
-    once(monkeypatch, *((MaskedSum, "_mask") if masked else (StepMaker, "_ask")), die)
+    once(monkeypatch, *((MaskedSum, "_mask") if masked else (StepMembers, "ask")), die)
     await asyncio.sleep(100)
     sites.start(3)
     await sites.hosts.outcomes()

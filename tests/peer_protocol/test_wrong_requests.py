@@ -8,7 +8,7 @@ import pytest
 from p2pfl.consensus.held_sums import FetchClosedSum, HoldAndReveal
 from p2pfl.errors import AggregationAborted
 from p2pfl.peer_protocol.calls.call import GroupCall
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.calls.step_messages import BeginSum, FetchTree
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.sliced import slicing
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 def errors_of(monkeypatch, kind, request=lambda honest: honest, reply=lambda honest: honest):
     """The leader's first requests of this kind are preceded by altered ones. The list gets the errors of those."""
-    ask, errors = StepMaker._ask, []
+    ask, errors = StepMembers.ask, []
 
     async def twice(self, requests, take):
         if not errors and all(isinstance(each, kind) for each in requests.values()):
@@ -29,7 +29,7 @@ def errors_of(monkeypatch, kind, request=lambda honest: honest, reply=lambda hon
             errors.extend([*map(str, found), *["no error"] * (len(requests) - len(found))])
         return await ask(self, requests, take)
 
-    monkeypatch.setattr(StepMaker, "_ask", twice)
+    monkeypatch.setattr(StepMembers, "ask", twice)
     return errors
 
 
@@ -86,7 +86,7 @@ async def test_a_sum_whose_slices_have_all_been_lost_is_repeated(monkeypatch):
 
 @pytest.mark.smoke
 async def test_a_step_without_any_fitting_value_is_repeated(monkeypatch):
-    ask, spoiled = StepMaker._ask, []
+    ask, spoiled = StepMembers.ask, []
 
     async def spoiling(self, requests, take):
         if spoiled:
@@ -94,7 +94,7 @@ async def test_a_step_without_any_fitting_value_is_repeated(monkeypatch):
         spoiled.extend(await ask(self, requests, lambda peer, tree: take(peer, replace(tree, weight=0.0))))
         return spoiled
 
-    monkeypatch.setattr(StepMaker, "_ask", spoiling)
+    monkeypatch.setattr(StepMembers, "ask", spoiling)
     assert await Hosts(1, masked=False).run(add_one) == [1]
     assert spoiled
 

@@ -24,7 +24,7 @@ from p2pfl.peer_protocol.calls.departures import Departures
 from p2pfl.peer_protocol.calls.downloads import StateDownloads
 from p2pfl.peer_protocol.calls.identity import CallId
 from p2pfl.peer_protocol.calls.planner import SumPlanner
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.calls.step_messages import CallStatus, ReportStatus
 from p2pfl.peer_protocol.calls.wait_rule import Activity, MemberActivity, deadlines
 
@@ -46,15 +46,15 @@ class CallWait:
     """Leaves out a member that holds up the others, until it shows a sign of progress."""
 
     def __init__(
-        self, node: Node, commits: Commits, maker: StepMaker, departures: Departures, pace: Pace, planner: SumPlanner
+        self, node: Node, commits: Commits, known: StepMembers, departures: Departures, pace: Pace, planner: SumPlanner
     ) -> None:
-        self.downloads = StateDownloads(commits, maker)
+        self.downloads = StateDownloads(commits, known)
         self.coming: set[str] = set()
         """The ids of the members that call, or are on their way to a call and do not seem to hang, at the last look."""
         self._node = node
         self._planner = planner
         self._commits = commits
-        self._maker = maker
+        self._members = known
         self._departures = departures
         self._pace = pace
         self._clock = asyncio.get_running_loop().time
@@ -189,10 +189,10 @@ class CallWait:
 
     def _needed(self, calls: Reports) -> int:
         """The number of callers below which there can be no step, so that no worker counts as late."""
-        if self._maker.fewest == 1:  # the size that a member asks for counts only with masks
+        if self._members.fewest == 1:  # the size that a member asks for counts only with masks
             return 1
         smallest_wish = min((report.fewest for report in calls.values()), default=0)
-        return max(self._maker.fewest, smallest_wish)
+        return max(self._members.fewest, smallest_wish)
 
     # -- what the members do -----------------------------------------------------------------------------------------
 
@@ -212,7 +212,7 @@ class CallWait:
 
     def _has_ended_for_good(self, member: Peer) -> bool:
         """Whether a member's program has ended in a job. Nobody restarts it there, so a wait would be in vain."""
-        report = self._maker.reports.get(member.id)
+        report = self._members.reports.get(member.id)
         return not self._departures.can_be_mended and report is not None and report.status.phase == "leaving"
 
     def _activity(self, member: Peer, status: CallStatus, *, is_beyond: bool) -> Activity:
@@ -233,7 +233,7 @@ class CallWait:
 
     def _activity_behind(self, member: Peer) -> Activity:
         """The activity of a member that has not reported for the present state."""
-        if (report := self._maker.reports.get(member.id)) is None:  # its report is on the way
+        if (report := self._members.reports.get(member.id)) is None:  # its report is on the way
             return "works"
         status = report.status
         if status.phase == "leaving":

@@ -3,7 +3,7 @@
 A call passes through four states:
 
 1. Open. The program enters `calling`, and waits in `Program._outcome`.
-2. Reported. The task `report` sends the call's status to the leader, and again whenever that changes.
+2. Reported. The task `report` has reporter.py send the call's status to the leader, and again when that changes.
 3. Added. The leader asks for the value, and the handlers in adder.py give it.
 4. Ended. No message of the leader brings the result. The group commits a new state, and `settle` finds the result in
    it. Only a call that gets no new result is ended by one of the leader's requests at the end of this file.
@@ -12,22 +12,10 @@ The program, `report` and the handlers run in different tasks. They share the op
 `Node.notify_change`.
 """
 
-import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
-import numpy as np
-
-from p2pfl.errors import (
-    InvalidTree,
-    JournalError,
-    LinkError,
-    PolicyError,
-    RemoteError,
-    RemoteProtocolError,
-    TooFewMembers,
-)
+from p2pfl.errors import InvalidTree, JournalError, PolicyError, RemoteProtocolError, TooFewMembers
 from p2pfl.link.base import random_name
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
@@ -41,8 +29,9 @@ from p2pfl.peer_protocol.calls.lineage import Stamp, is_replaced, stamp_of
 from p2pfl.peer_protocol.calls.misses import MissWatch, ScriptStanding
 from p2pfl.peer_protocol.calls.own_pace import WorkTimer
 from p2pfl.peer_protocol.calls.planner import SumPlanner
-from p2pfl.peer_protocol.calls.refusals import difference_words, lost_step, needed_outlier
-from p2pfl.peer_protocol.calls.repeats import CallPromises, is_promised_to, promise_name, reason_to_give_up
+from p2pfl.peer_protocol.calls.refusals import difference_words, needed_outlier
+from p2pfl.peer_protocol.calls.repeats import CallPromises, is_promised_to, promise_name
+from p2pfl.peer_protocol.calls.reporter import StatusReporter
 from p2pfl.peer_protocol.calls.results import MAX_REASON, StepResult
 from p2pfl.peer_protocol.calls.step_messages import (
     AskLoop,
@@ -53,7 +42,6 @@ from p2pfl.peer_protocol.calls.step_messages import (
     LoopAnswer,
     Phase,
     RefuseTree,
-    ReportStatus,
     RunRound,
     Shortage,
     SitOut,
@@ -73,8 +61,6 @@ __all__ = ["GroupCaller"]
 
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _NO_VERSION = -1  # no result follows it, since their versions begin with 1
-_RENAME = "; if a restart makes this call again, it needs the same sites, or another name in name="
-_RETRY_SECONDS = 0.5  # after a report that has failed; without a pause, `report` would repeat it in a busy loop
 _SHORT_WORK_SECONDS = 0.02  # less than a usual round trip, and enough for a script's thread to make its next call
 
 
@@ -94,28 +80,19 @@ class GroupCaller(CallAdder):
         super().__init__(commits, planner, timer, pledges, minimums, run)
         self.departures = departures
         self.steps = StepLeader(self._node, commits, departures, self, planner)
+        self.reporter = StatusReporter(commits, self.steps, timer, pledges, lambda: self._status)
         self.has_made_last_call = False
         """Whether the program has ended, although this member still votes and leads. Call `notify_change` then."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self._misses = MissWatch(self._node, commits, timer, self.fewest)
-        self._promises = CallPromises(pledges.promises)
+        self._promises = CallPromises(pledges, self.history)
         self._has_entered = False
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
         self._stamp: Stamp | None = None  # that of the last state that `_note_fork` has seen
         self.seen_version = 0
         """The version of the newest result when the last call ended."""
-        self._reported: object = None  # the last status, with the leader and the link that it was sent to
-        self._is_noted = False  # whether another node has led, answered a report, and known no later result
-
-    @property
-    def is_heard(self) -> bool:
-        """Whether a leader has heard of this member, and knew no later result.
-
-        A restarted founder takes itself for the leader, so its own word counts only once a member follows it.
-        """
-        return self._is_noted or (self.steps.is_followed and self._commits.is_current)
 
     def enter(self) -> None:
         """Record that the member's program begins."""
@@ -186,13 +163,13 @@ class GroupCaller(CallAdder):
             return
         if not call.sessions:
             # Before a restart, this member may have masked a value from the same basis. Once the group is past that
-            # step, the sum may have been revealed. For a call that has entered a session itself, `_loss` decides.
+            # step, the sum may have been revealed. For a call that has entered a session itself, its loss decides.
             call.is_used |= self._pledges.is_spent(call.basis, state.sums)
         self._promises.bind(call, state)
         outcome = self._outcome_of(call)
         if outcome is not None:
             self._end(call, outcome)
-        elif call.id.is_pooling and self._is_lost(call):
+        elif call.id.is_pooling and self._promises.is_lost(call, state):
             call.renew(random_name(self._node.transport, 8))
 
     def _leave_settled_session(self) -> None:
@@ -213,7 +190,7 @@ class GroupCaller(CallAdder):
         # A result comes before a loss, because a sum that succeeds spends the value too.
         if (outcome := self.history.outcome(call, self._commits.state)) is not None:
             return outcome
-        if (loss := self._loss(call)) is not None:
+        if (loss := self._promises.loss(call, self._commits.state)) is not None:
             return loss
         return self._kept(call)
 
@@ -234,36 +211,6 @@ class GroupCaller(CallAdder):
             "could show its update; if sites have restored backups, start this one again, and otherwise "
             "check the code on that host, and begin a new run with another name in run="
         )
-
-    def _loss(self, call: GroupCall) -> Outcome | None:
-        """The end of a call whose value can enter no further sum, since a leader may have unmasked one with it."""
-        state = self._commits.state
-        loss = state.loss_of(call.sessions)  # the group has committed that the sum is lost, and why
-        if loss is not None and loss.is_invalid:
-            return InvalidTree(plain(loss.reason))
-        if (reason := reason_to_give_up(call, state)) is not None:
-            return lost_step(state.step, plain(reason), _RENAME)
-        if not self._is_lost(call):
-            return None
-        if loss is not None and not call.id.is_pooling:
-            return lost_step(state.step, plain(loss.reason))
-        # If the others have made the call since, their result serves.
-        result = state.results.get(call.id.key)
-        if result is not None and call.given_at is not None and result.version > call.given_at:
-            return self.history.stored(call, state)
-        if call.id.is_pooling:  # `settle` offers it again
-            return None
-        return lost_step(state.step, "sites that are missing may have unmasked it")
-
-    def _is_lost(self, call: GroupCall) -> bool:
-        """Whether the group is past a step whose sum may have been revealed with this call's value."""
-        state = self._commits.state
-        if state.loss_of(call.sessions) is not None:
-            return True
-        # The value is spent as soon as this member helps to reveal its sum. But while that step is the group's next
-        # one, this leader or the next can still commit its result.
-        is_being_revealed = self._pledges.revealed_step == state.sums
-        return call.given_at is not None and not is_being_revealed and self._pledges.is_spent(call.basis, state.sums)
 
     def _bind(self, pledge: SessionPledge[Client], members: Collection[str]) -> None:
         assert isinstance(pledge.vector, CallVector), "a group adds only the values of calls"
@@ -409,7 +356,7 @@ class GroupCaller(CallAdder):
                 # The leader heeds only reports for its present state. These must not show a call that this state ends.
                 self.settle()
                 await self._let_short_work_end()
-                await self._report_news()
+                await self.reporter.send_news(self._open_call, self.fewest)
                 # The next pass follows a commit or an election (`ConsensusDriver._drive`), a change of the call
                 # (`_open`, `_end`, `_close`) or of the position (`Program.move_to`, `Program.taking_place`), a change
                 # of the links (`Node.linked_to`, `Node.lost`), or `_report_again`.
@@ -430,72 +377,8 @@ class GroupCaller(CallAdder):
             # `_open` ends this wait when it sets the next call, and `GroupMember.take_leave` when it sets `is_leaving`.
             await wait_while(self._node, lambda: self._phase == "working", seconds)
 
-    async def _report_news(self) -> None:
-        """Send a report, unless the present leader has got the same one."""
-        lead = self._consensus.leadership
-        leader = None if lead is None else self._peer_at(lead.seat)
-        if lead is None or leader is None:
-            self._reported = None
-            return
-        status = self._status
-        # A new term or a new link is news too: the leader drops reports of earlier terms, and may have restarted.
-        news = (lead, leader.active, status, self._commits.state.stamp_name, self.timer.timings, self.fewest)
-        if self._reported != news:
-            self._reported = news  # before the wait, so that it does not undo a `_report_again` during that
-            await self._tell(leader, self._report_of(status, lead.term))
-
-    def _peer_at(self, seat: int) -> Peer | None:
-        """The linked member in this seat, or the stand-in for this node, which reports to itself while it leads."""
-        return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
-
-    def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
-        report = ReportStatus(
-            term,
-            status,
-            layout=np.empty(0, np.uint8),
-            fewest=self.fewest,
-            sessions=[],
-            revealed=self._pledges.revealed_session,
-            revealed_step=self._pledges.revealed_step,
-            seconds=self.timer.seconds(is_calling=self._open_call is not None),
-            timings=self.timer.timings,
-            worked_seconds=self.timer.worked_seconds,
-            pace=self.timer.summary,
-            patience=self.steps.sent_patience,
-            stamp=self._commits.state.stamp_name,
-        )
-        call = self._open_call
-        if call is None:
-            return report
-        if call.id.key not in self._commits.state.results:  # otherwise the leader reads the layout from that result
-            report = replace(report, layout=call.layout.encoded)
-        if call.promise is not None:
-            report = replace(report, promised=call.promise.seats)
-        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish)
-
-    async def _tell(self, leader: Peer, report: ReportStatus) -> None:
-        """Deliver a report, and learn from the answer whether this member `is_heard`."""
-        try:
-            if leader is self.steps.maker.own:
-                noted = await self.steps.note(report, leader)
-            else:
-                noted = await leader.ask(report)
-        except LinkError, RemoteError:
-            await asyncio.sleep(_RETRY_SECONDS)
-            self._report_again()
-            return
-        self.steps.hear_patience(noted.patience)
-        if noted.stamp is not None and is_replaced(self._commits.state.lineage, Stamp(noted.version, noted.stamp)):
-            return  # the program must not begin with a model of another past; the longer past replaces the other one
-        # A leader with a later version has a result that this member must fetch before its program begins.
-        if not self._is_noted and leader is not self.steps.maker.own and noted.version <= report.status.version:
-            self._is_noted = True
-            self._node.notify_change()  # ends the wait in `GroupMember._hear_group`
-
     def _report_again(self) -> None:
-        """Make `report` send the status once more, although it has not changed."""
-        self._reported = None
-        self._node.notify_change()
+        self.reporter.repeat()
 
     @AskLoop.handler
     async def tell_of_loop(self, request: AskLoop, peer: Peer) -> LoopAnswer:
@@ -571,7 +454,7 @@ class GroupCaller(CallAdder):
 
     @GiveUpSums.handler
     async def give_up(self, request: GiveUpSums, peer: Peer) -> StateVersion:
-        """End a call without masks whose values cannot be added. Only a commit gives up a masked sum; see `_loss`."""
+        """End a call without masks whose values cannot be added. Only a commit gives up a masked sum."""
         await self._consensus.obey(peer)
         call = self._open_call
         if not self._commits.is_masked and call is not None and call.ticket in request.sessions:
@@ -585,7 +468,7 @@ class GroupCaller(CallAdder):
         Raises unless the peer leads.
         """
         await self._consensus.obey(peer)
-        # `StepMaker.dismiss` drops a member's report before it asks, so the leader needs another in any case.
+        # `StepMembers.dismiss` drops a member's report before it asks, so the leader needs another in any case.
         self._report_again()
         self.settle()
         call = self._open_call

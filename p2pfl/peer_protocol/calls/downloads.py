@@ -5,7 +5,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.lateness import LEAST_SECONDS
 from p2pfl.peer_protocol.calls.commits import Commits
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 
 __all__ = ["StateDownloads"]
 
@@ -17,9 +17,9 @@ class StateDownloads:
     next download, and this class sees to it that one is enough.
     """
 
-    def __init__(self, commits: Commits, maker: StepMaker) -> None:
+    def __init__(self, commits: Commits, members: StepMembers) -> None:
         self._commits = commits
-        self._maker = maker
+        self._members = members
         self._first: dict[str, str] = {}  # by id: the first state that it has asked for since it was up to date
         self._outrun: set[str] = set()
 
@@ -37,13 +37,13 @@ class StateDownloads:
     async def begin(self, member: Peer, digest: str) -> None:
         """Record that a member asks for a state. Raises RequestOutdated if the others would wait for that in vain."""
         consensus = self._commits.consensus
-        report = self._maker.reports.get(member.id)
+        report = self._members.reports.get(member.id)
         if not consensus.leads or self._first.setdefault(member.id, digest) == digest:
             return
         if report is None or report.status.phase in ("away", "leaving"):
             return
         self._outrun.add(member.id)
-        # `StepMaker._commit` ends this wait. It has a limit, since that commit may come to need this member's vote.
-        await wait_while(member.node, lambda: self._maker.is_busy_without(member), LEAST_SECONDS)
+        # `StepMembers.attempt` ends this wait. It has a limit, since that commit may come to need this member's vote.
+        await wait_while(member.node, lambda: self._members.is_busy_without(member), LEAST_SECONDS)
         if self._commits.is_superseded(digest):
             raise RequestOutdated("the group has a newer state")

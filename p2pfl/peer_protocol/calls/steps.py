@@ -41,7 +41,8 @@ from p2pfl.peer_protocol.calls.identity import NO_ROUND, CallId
 from p2pfl.peer_protocol.calls.planner import SumPlanner
 from p2pfl.peer_protocol.calls.quiet import behind_skipped, held_up_by_quiet
 from p2pfl.peer_protocol.calls.results import GroupState, LostSum
-from p2pfl.peer_protocol.calls.step_maker import GroupStep, StepFailed, StepMaker
+from p2pfl.peer_protocol.calls.step_maker import StepFailed, StepMaker
+from p2pfl.peer_protocol.calls.step_members import GroupStep, StepMembers
 from p2pfl.peer_protocol.calls.step_messages import (
     ABSENCES,
     EndCall,
@@ -64,7 +65,7 @@ __all__ = ["StepLeader"]
 
 Reports = Mapping[Peer, ReportStatus]
 _Answers = Mapping[Peer, Request[StateVersion]]
-"""Requests for `StepMaker.dismiss`, which end or change the calls of their receivers."""
+"""Requests for `StepMembers.dismiss`, which end or change the calls of their receivers."""
 
 _NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
 _BUSY = ("works", "downloads")  # the activities of linked members that are on their way to a call
@@ -108,10 +109,11 @@ class StepLeader:
         self, node: Node, commits: Commits, departures: Departures, member: MaskingMember, planner: SumPlanner
     ) -> None:
         self._pace = Pace()
-        self.maker = StepMaker(node, commits, member, self._pace, is_masked=commits.is_masked)
+        self.members = StepMembers(node, commits, departures, member, self._pace)
+        self.maker = StepMaker(node, commits, self.members)
         self._planner = planner
         planner.stays_out = self._asks_for_too_many
-        self._calls = CallWait(node, commits, self.maker, departures, self._pace, planner)
+        self._calls = CallWait(node, commits, self.members, departures, self._pace, planner)
         commits.replica.before_download = self._calls.downloads.begin
         self.awaited_hosts: Callable[[], Sequence[str]] = tuple
         """Gives the addresses of the hosts that must join before the next step."""
@@ -139,7 +141,7 @@ class StepLeader:
         # A node that wins an election without a link is the only voter. The first term has no election to show that.
         if lead.term > 1 and not self._consensus.members():
             return True
-        return any(peer in others and each.term == lead.term for peer, each in self.maker.reports.items())
+        return any(peer in others and each.term == lead.term for peer, each in self.members.reports.items())
 
     @property
     def patience(self) -> float:
@@ -167,7 +169,7 @@ class StepLeader:
     async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
         """Keep a member's report, and wake `_lead_term` for its next pass."""
         await self._consensus.asker(peer)
-        self.maker.note_report(peer, report)
+        self.members.note_report(peer, report)
         self.hear_patience(report.patience)
         self._calls.note(peer, report)
         if report.status.phase != "leaving":
@@ -179,7 +181,7 @@ class StepLeader:
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""
         watch = ProgressWatch(self._node, self._consensus, self._pace, lambda: self._commits.state.step)
-        with watch.running(self.maker.fewest, self._commits.slicer):
+        with watch.running(self.members.fewest, self._commits.slicer):
             while True:
                 # `Consensus._begin_to_lead` ends this wait, and `Consensus._forget_leader` ends the term. After either,
                 # `ConsensusDriver` wakes the node.
@@ -207,7 +209,7 @@ class StepLeader:
             if not self._commits.is_current:
                 raise JournalError("no linked node has the state of the last step")
             # Members report anew in each term, so a report of an earlier term says nothing about the present.
-            self.maker.reports = {peer: report for peer, report in self.maker.reports.items() if report.term >= term}
+            self.members.reports = {peer: each for peer, each in self.members.reports.items() if each.term >= term}
             self._release_leavers()
             # Changes of members come before all duties. A newcomer cannot take part until its seat is committed, and
             # one that leaves waits to be voted out. So the same state is proposed again, with the new members.
@@ -220,7 +222,7 @@ class StepLeader:
 
     async def _wait_for_news(self, awaited: str, looked: int) -> None:
         """Wait until another pass may find a duty. `awaited`: words for the user. `looked`: see `Node.change`."""
-        self.maker.held_for = ""  # the status would still show the objection to the last attempt
+        self.maker.masked.held_for = ""  # the status would still show the objection to the last attempt
         # The end of a grace or of a member's time ends this wait, and so does each of these writes:
         # - `note` keeps a report, which is the usual case;
         # - `Node.linked_to` or `Node.lost` changes the linked members;
@@ -235,7 +237,7 @@ class StepLeader:
         """Mark a wait for others. `ProgressWatch` would otherwise take it for a hang, and end the term."""
         if awaited == _ANY_CALL:
             return waiting_for_others()
-        is_endless = any(each.status.is_endless for each in self.maker.reports.values())
+        is_endless = any(each.status.is_endless for each in self.members.reports.values())
         return self._node.waiting(awaited, kind="quiet" if is_endless and not self.missing else "other")
 
     # -- the members -------------------------------------------------------------------------------------------------
@@ -243,30 +245,19 @@ class StepLeader:
     def _release_leavers(self) -> None:
         """Tell the consensus whom to vote out, so that those who stay keep a quorum."""
         # In a job, a member whose program has ended keeps its vote until it really goes.
-        leaving = self._leaving() if self._departures.can_be_mended else self._departures.left
-        has_stayers = any(member.id not in leaving for member in self._members())
-        fewest_voters = self.maker.fewest if has_stayers else None  # if all leave, nobody needs their votes
+        leaving = self.members.leaving() if self._departures.can_be_mended else self._departures.left
+        has_stayers = any(member.id not in leaving for member in self.members.linked())
+        fewest_voters = self.members.fewest if has_stayers else None  # if all leave, nobody needs their votes
         self._consensus.release(leaving, fewest_voters)
 
-    def _members(self) -> list[Peer]:
-        """This node and the linked members, by seat."""
-        linked = (self.maker.own, *self._consensus.members())
-        return sorted((peer for peer in linked if peer.id in self._consensus.seats), key=self.maker.seat_of)
-
-    def _leaving(self) -> set[str]:
-        """The ids of the members that have left, and of the linked ones whose programs have ended."""
-        linked = {member.id for member in self._members()}
-        reported = {peer for peer, each in self.maker.reports.items() if each.status.phase == "leaving"}
-        return self._departures.left | (reported & linked)
-
     def _asks_for_too_many(self, peer_id: str) -> bool:
-        report = self.maker.reports.get(peer_id)
-        return report is not None and report.fewest > max(self.maker.fewest, len(self._consensus.seats))
+        report = self.members.reports.get(peer_id)
+        return report is not None and report.fewest > max(self.members.fewest, len(self._consensus.seats))
 
     def _present_reports(self, members: Iterable[Peer], term: int) -> Reports:
         """The reports for this term and state. A member with another past would add a value from another model."""
         state = self._commits.state
-        known = {peer: self.maker.reports[peer.id] for peer in members if peer.id in self.maker.reports}
+        known = {peer: self.members.reports[peer.id] for peer in members if peer.id in self.members.reports}
         return {
             peer: report
             for peer, report in known.items()
@@ -299,7 +290,7 @@ class StepLeader:
 
     async def _do_first_duty(self, term: int) -> str:
         """Do the first duty that is due, and return _NO_WAIT. If none is, return words for what is waited for."""
-        members = self._members()
+        members = self.members.linked()
         reports = self._present_reports(members, term)
 
         # 1. A call of `finish` needs no other member. It comes before any step, since a further round that is
@@ -313,7 +304,7 @@ class StepLeader:
         # earliest stage is served, and a member that is behind would keep the others' calls out of it.
         behind = overtaken(reports)
         if behind:
-            await self.maker.dismiss(_ends(reports, behind, "passed"))
+            await self.members.dismiss(_ends(reports, behind, "passed"))
             return _NO_WAIT
 
         # Duties 3, 4 and 6 depend on what all members say, so they wait for the reports that are on their way. A single
@@ -324,7 +315,7 @@ class StepLeader:
             # 3. A member that has revealed its shares enters no new sum until that one is committed or lost. This comes
             # before duty 5, because the members may be enough to finish a sum, and too few to begin one.
             revealed = _revealed_sum(reports, self._commits.state)
-            if revealed is not None and not self.maker.is_reveal_held_up:
+            if revealed is not None and not self.maker.losses.is_reveal_held_up:
                 await self._settle_revealed(revealed)
                 self._calls.restart()  # if that sum is lost, all train again
                 return _NO_WAIT
@@ -333,7 +324,7 @@ class StepLeader:
             # member that asks for a round only needs to hear of the end.
             too_late = self._too_late_for_loop(survey)
             if too_late:
-                await self.maker.dismiss({peer: RunRound(survey.calls[peer].status.ticket, None) for peer in too_late})
+                await self.members.dismiss({peer: RunRound(reports[peer].status.ticket, None) for peer in too_late})
                 return _NO_WAIT
 
         # 5. Calls that too few members can make must end, or they would wait for ever. This comes before duty 6, so
@@ -342,7 +333,7 @@ class StepLeader:
         shortage = self._shortage(survey)
         outliers = self._needed_outliers(survey, shortage)
         if outliers:
-            await self.maker.dismiss(_ends(survey.calls, outliers, "needed"))
+            await self.members.dismiss(_ends(survey.calls, outliers, "needed"))
             return _NO_WAIT
         # An absence ends the scripts with an error, so a member that called only afterwards would wait for dead ones.
         is_early = shortage in ABSENCES and any(activity in _BUSY for activity in survey.awaited.values())
@@ -366,7 +357,7 @@ class StepLeader:
         if _summing(survey.calls):
             self._planner.announce(self._calls.coming, step)
         elif rounds:  # this may be the end of the last round, so only a member that is lost without a word is named
-            self._planner.announce({peer.id for peer in self._members()} | self._departures.left, step)
+            self._planner.announce({peer.id for peer in self.members.linked()} | self._departures.left, step)
         else:
             self._planner.announce(None, step)
 
@@ -375,7 +366,7 @@ class StepLeader:
     async def _settle_revealed(self, revealed: _RevealedSum) -> None:
         """Finish a sum whose masks had begun to come off, or commit it as lost."""
         if not revealed.callers:  # only a call can tell what the sum was for
-            await self.maker.lose(LostSum("", None, "its calls have ended"))
+            await self.maker.losses.lose(LostSum("", None, "its calls have ended"))
             return
         step = self._step_of(revealed.callers, list(revealed.callers))
         if step is not None:
@@ -415,7 +406,7 @@ class StepLeader:
             round = entry.rounds - 1
         else:  # the others may yet need the joiners in the last round, or leave the loop after it
             return False
-        return await self.maker.dismiss({peer: RunRound(survey.calls[peer].status.ticket, round) for peer in joiners})
+        return await self.members.dismiss({peer: RunRound(survey.calls[peer].status.ticket, round) for peer in joiners})
 
     # -- duty 5: calls that too few members can make -----------------------------------------------------------------
 
@@ -427,13 +418,13 @@ class StepLeader:
         if not _summing(survey.calls):  # a start takes the tree of a single member
             return None
         if any(each.status.is_endless for each in survey.calls.values()):  # it waits for all that can return
-            return self._planner.shortage({peer.id for peer in self._members()}, ())
-        absent = {peer.id for peer in survey.beyond} | self._leaving()
+            return self._planner.shortage({peer.id for peer in self.members.linked()}, ())
+        absent = {peer.id for peer in survey.beyond} | self.members.leaving()
         unable = (peer for peer, each in survey.calls.items() if each.status.phase in idle and not each.status.is_quiet)
         watching = {peer.id for peer in unable}
         # Only a member's own word makes a shortage. One that is dead or cut off may return, and is waited for.
         shortage = self._too_few(absent, watching) if absent or watching else None
-        present = {peer.id for peer in self._members()} - absent - watching
+        present = {peer.id for peer in self.members.linked()} - absent - watching
         return shortage or self._planner.shortage(present, absent | watching)
 
     def _too_few(self, absent: set[str], watching: set[str]) -> Shortage | None:
@@ -443,9 +434,9 @@ class StepLeader:
         # Before the first step, any number of unlisted members may be about to join.
         if self._departures.expects_unlisted and not self._commits.state.step:
             return None
-        fewest = self.maker.fewest
+        fewest = self.members.fewest
         # None stands for a member whose policy is not known. It is taken to accept the smallest sum.
-        able = [self.maker.reports.get(each) for each in self._consensus.seats.keys() - absent - watching]
+        able = [self.members.reports.get(each) for each in self._consensus.seats.keys() - absent - watching]
         able += [None] * self._departures.to_come
         if len(able) < fewest:
             return "weights" if watching else "left"
@@ -464,8 +455,9 @@ class StepLeader:
         if not survey.awaited and shortage is None:
             final = {peer: each.status for peer, each in survey.calls.items() if not each.status.may_skip}
             withdrawn = [peer for peer, status in final.items() if status.phase == "withdrawn"]
-        wishes = (max(self.maker.fewest, each.fewest) for each in survey.calls.values() if each.status.is_adding)
-        is_stuck = bool(withdrawn) and (self.maker.lacks_hosts or not can_sum(wishes) or self._needs_any(withdrawn))
+        wishes = (max(self.members.fewest, each.fewest) for each in survey.calls.values() if each.status.is_adding)
+        lacks_hosts = self.maker.masked.lacks_hosts
+        is_stuck = bool(withdrawn) and (lacks_hosts or not can_sum(wishes) or self._needs_any(withdrawn))
         is_grace_over = self._outlier_grace.is_over(is_stuck, self._mending_seconds)
         if not is_stuck:
             return []
@@ -477,7 +469,7 @@ class StepLeader:
     def _needs_any(self, members: Iterable[Peer]) -> bool:
         """Whether the rule on absences allows the others no sum without these members."""
         absent = {peer.id for peer in members}
-        return self._planner.lacks({peer.id for peer in self._members()} - absent, absent)
+        return self._planner.lacks({peer.id for peer in self.members.linked()} - absent, absent)
 
     async def _give_up(self, survey: _Survey, shortage: Shortage, *, is_grace_over: bool) -> str:
         """End the calls that too few members can make, or else return words for the wait."""
@@ -493,7 +485,7 @@ class StepLeader:
             return f"more sites, since {SHORTAGE_WORDS[shortage].cause}"
         wait = self._planner.wait_of(self._calls.coming) if shortage in ABSENCES else None
         end = EndCall("", "too few", shortage, wait)
-        await self.maker.dismiss({peer: replace(end, ticket=calls[peer].status.ticket) for peer in hopeless})
+        await self.members.dismiss({peer: replace(end, ticket=calls[peer].status.ticket) for peer in hopeless})
         return _NO_WAIT
 
     # -- duty 7: the step --------------------------------------------------------------------------------------------
@@ -528,29 +520,29 @@ class StepLeader:
         trees = {peer: each for peer, each in survey.calls.items() if each.status.call and each.status.call.has_tree}
         if not trees:  # the callers ask for a round, which `_let_join` holds back
             return "the others to end their round"
-        if await self.maker.dismiss(_ends(trees, behind_skipped(survey.calls), "skipped")):
+        if await self.members.dismiss(_ends(trees, behind_skipped(survey.calls), "skipped")):
             return _NO_WAIT
         if self._planner.needs_exact_list:
             await self._planner.census.identify([peer.id for peer in trees])
         choice = CallChoice(
-            trees, self._commits.state, self.maker.fewest, self.maker.lacks_hosts, self._planner.accepted
+            trees, self._commits.state, self.members.fewest, self.maker.masked.lacks_hosts, self._planner.accepted
         )
 
         # Verdicts come first. They change the types of a call or refuse it, and so may change the choice.
         judged = verdicts(choice, survey.beyond)
         if judged:
-            await self.maker.dismiss({peer: JudgeCall(trees[peer].status.ticket, judged[peer]) for peer in judged})
+            await self.members.dismiss({peer: JudgeCall(trees[peer].status.ticket, judged[peer]) for peer in judged})
             return _NO_WAIT
 
         # The step is planned even if its members are too few, since a refusal names its call and its layout.
-        step = self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))
+        step = self._step_of(choice.callers, choice.contributors(self.members.retries.avoided))
         if step is None:
             return _NO_WAIT
         if step.terms is not None:
             step = replace(step, terms=replace(step.terms, meanings=choice.meanings))
         corrections = _corrections(choice, step)
         if corrections:
-            await self.maker.dismiss(corrections)
+            await self.members.dismiss(corrections)
             return _NO_WAIT
         return await self._make_step(survey, choice, step)
 
@@ -558,11 +550,11 @@ class StepLeader:
         """Make the chosen step, unless further members must or can be brought to it first."""
         may_others_come = self._departures.may_others_come(is_first_step=not choice.state.step)
         held_up = held_up_by_quiet(choice, may_others_come=may_others_come)
-        if await self.maker.dismiss(_ends(choice.calls, held_up, "skipped")):
-            self.maker.lacks_hosts = False  # only a new attempt shows whether the members still object
+        if await self.members.dismiss(_ends(choice.calls, held_up, "skipped")):
+            self.maker.masked.lacks_hosts = False  # only a new attempt shows whether the members still object
             return _NO_WAIT
         if not step.calls and (ends := self._omitted_calls(choice)):
-            await self.maker.dismiss(ends)
+            await self.members.dismiss(ends)
             return _NO_WAIT
         if choice.needs_all or not step.calls:
             are_others_coming = await self._bring_others(survey, choice)
@@ -576,7 +568,7 @@ class StepLeader:
         # A member that repeats a passed call can still be in this step, so it is sent on, and then waited for.
         repeating = choice.on_their_way
         if repeating:
-            await self.maker.dismiss(_ends(choice.calls, repeating, "passed"))
+            await self.members.dismiss(_ends(choice.calls, repeating, "passed"))
             return _NO_WAIT
         if step.call.is_start and self._lacks_witness(survey, may_others_come=may_others_come):
             return "a second site, with which to compare the first weights"
@@ -587,10 +579,10 @@ class StepLeader:
 
     def _lacks_witness(self, survey: _Survey, *, may_others_come: bool) -> bool:
         """Whether a masked start must wait. A site that is alone cannot know that others have its weights, too."""
-        if self.maker.fewest == 1 or len(survey.calls) > 1:
+        if self.members.fewest == 1 or len(survey.calls) > 1:
             return False
-        settled = {peer.id for peer in (*survey.calls, *survey.beyond)} | self._leaving()
-        return may_others_come or any(peer.id not in settled for peer in self._members())
+        settled = {peer.id for peer in (*survey.calls, *survey.beyond)} | self.members.leaving()
+        return may_others_come or any(peer.id not in settled for peer in self.members.linked())
 
     def _omitted_calls(self, choice: CallChoice) -> _Answers:
         """The ends of the next call, if it is a pooled one of a round, and needs members that have gone past it."""
@@ -611,7 +603,7 @@ class StepLeader:
         out_of_step = choice.out_of_step
         if not out_of_step:
             return False
-        await self.maker.dismiss(_ends(choice.calls, out_of_step, "passed"))
+        await self.members.dismiss(_ends(choice.calls, out_of_step, "passed"))
         # Without a pause, a program that never reaches the others' call would get stored results at full speed.
         if self._nudged_at == choice.state.version:
             await asyncio.sleep(_NUDGE_SECONDS)
@@ -626,7 +618,7 @@ class StepLeader:
         layout = _valid_layout(call, report, self._commits.state)
         if layout is None:
             member.strike("its call does not fit the layout that it names, or the state of the group")
-            del self.maker.reports[member.id]  # the next pass would otherwise stop at the same report
+            del self.members.reports[member.id]  # the next pass would otherwise stop at the same report
             return None
         tickets = {peer: callers[peer].status.ticket for peer in contributors}
         terms = report.terms if call.operation == "rounds" else None

@@ -287,7 +287,7 @@ class GroupMember:
         consensus = commits.consensus
 
         def is_member() -> bool:
-            is_heard = self.caller.is_heard or (self.caller.departures.is_deserted and commits.is_current)
+            is_heard = self.caller.reporter.is_heard or (self.caller.departures.is_deserted and commits.is_current)
             return is_heard and (node.id in consensus.seats or not self._has_seat)
 
         def may_begin() -> bool:
@@ -412,7 +412,7 @@ class GroupMember:
             return False
         if self.program_end is not None and not self.commits.is_current:  # its saved state is yet to be read
             return False
-        return self.commits.consensus.lacks_quorum or len(self.ids) < caller.steps.maker.fewest
+        return self.commits.consensus.lacks_quorum or len(self.ids) < caller.steps.members.fewest
 
     async def _take_end(self, end_search: EndSearch, holder: Peer, end: HolderEnd) -> None:
         """Act on a holder's end, whose last round this member has learned. Raises JournalError."""
@@ -492,8 +492,8 @@ class GroupMember:
         steps.is_leaving = True
         self._admitter.consensus = None
         node.notify_change()  # wakes `StepLeader`, which then sees `is_leaving`
-        # `StepMaker` ends this wait when its step is over.
-        await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
+        # `StepMembers.attempt` ends this wait when its step is over.
+        await wait_while(node, lambda: steps.members.is_busy, _LEAVING_SECONDS)
 
         counts = self.counts_of(stage=0)  # of a program without a loop; `GroupRounds` tells those of each loop
         if counts is not None and not counts.is_complete:

@@ -44,7 +44,7 @@ class NoteRoll(Request[AttendanceNoted], tag="group/roll", reveals=Reveals.NODE)
     strict: tuple[str, ...] = ()
     """Their policies ask for a larger sum."""
     held_for: str = ""
-    """See StepMaker."""
+    """See `MaskedSteps.held_for`."""
 
 
 class _Mark(NamedTuple):
@@ -68,7 +68,8 @@ class GroupRollCall:
         self._commits = commits
         self._consensus = commits.consensus
         self._steps = steps
-        self._maker = steps.maker
+        self._known = steps.members
+        self._masked = steps.maker.masked
         self._roll = NoteRoll()
         self._author: int | None = None  # the seat of the leader that has made it
         self._awaited_since: dict[str, float] = {}  # by id, in seconds since 1970
@@ -94,7 +95,7 @@ class GroupRollCall:
     @property
     def is_due(self) -> bool:
         """Whether the roll can change without a change at the node."""
-        return self._consensus.leads and (self._maker.is_busy or bool(self._marks))
+        return self._consensus.leads and (self._known.is_busy or bool(self._marks))
 
     @property
     def deadline(self) -> float:
@@ -132,7 +133,7 @@ class GroupRollCall:
             return tuple(sorted(mark.peer_id for mark in lasting if mark.kind == kind))
 
         version = max((mark.version for mark in lasting), default=0)
-        roll = NoteRoll(marked("awaited"), version, marked("idle"), marked("strict"), self._maker.held_for)
+        roll = NoteRoll(marked("awaited"), version, marked("idle"), marked("strict"), self._masked.held_for)
         self._keep(roll, self._node.seat)
         self._spread(others)
 
@@ -147,7 +148,7 @@ class GroupRollCall:
 
     def _present_marks(self, others: list[Peer]) -> Iterator[_Mark]:
         state = self._commits.state
-        reports = {each: self._maker.reports.get(each) for each in (self._node.id, *(peer.id for peer in others))}
+        reports = {each: self._known.reports.get(each) for each in (self._node.id, *(peer.id for peer in others))}
         staying = {each: report for each, report in reports.items() if not report or report.status.phase != "leaving"}
         passed_over = self._passed_over(staying)
         silent = [each for each, report in staying.items() if not self._has_call(report)]
@@ -158,7 +159,7 @@ class GroupRollCall:
             elif peer_id in passed_over and self._is_behind(report):
                 yield _Mark("idle", peer_id)
         awaited: list[str] = []
-        if self._maker.is_busy:
+        if self._known.is_busy:
             awaited = [peer.id for peer in others if _owes_answer(peer)]
         elif len(silent) < len(staying):  # while all train, nobody is waited for
             awaited = [each for each in silent if each not in passed_over] or silent
@@ -173,7 +174,7 @@ class GroupRollCall:
             largest = len(reports)
             if peer_id in passed_over and newest is not None:
                 largest = len(newest.seats) + 1
-            if report is not None and self._maker.fewest > 1 and report.fewest > max(largest, self._maker.fewest):
+            if report is not None and self._known.fewest > 1 and report.fewest > max(largest, self._known.fewest):
                 strict.add(peer_id)
         return strict if len(strict) < len(reports) else set()
 

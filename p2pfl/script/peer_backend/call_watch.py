@@ -80,4 +80,4 @@ class CallWatch:
         member = self._member
         if self._caller.planner.awaited:
             return True
-        return member.commits.consensus.lacks_quorum or len(member.ids) < self._caller.steps.maker.fewest
+        return member.commits.consensus.lacks_quorum or len(member.ids) < self._caller.steps.members.fewest

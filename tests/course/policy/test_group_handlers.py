@@ -19,7 +19,7 @@ from p2pfl.peer_protocol.calls.caller import GroupCaller
 from p2pfl.peer_protocol.calls.departures import Departures
 from p2pfl.peer_protocol.calls.incomplete import MissingCallers, SeatsMissing
 from p2pfl.peer_protocol.calls.outlier_news import SittingOut
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.peer_protocol.calls.step_messages import (
     AskLoop,
     BeginSum,
@@ -161,16 +161,16 @@ class Probed(dict):
 @asynccontextmanager
 async def halted_before(stage, monkeypatch):
     """Run a mean until its leader is about to send the requests of a stage. Gives a member that does not lead."""
-    ask_stage = StepMaker._ask_stage
+    ask_stage = StepMembers.ask_stage
     begin, halted = asyncio.Event(), asyncio.Event()
 
-    async def halting(maker, requests, take):
+    async def halting(members, requests, take):
         request = next((each for peer, each in requests.items() if peer.id == probed.node.id), None)
         if isinstance(request, stage):
             probed[stage] = request
             halted.set()
             await asyncio.Event().wait()
-        await ask_stage(maker, requests, take)
+        await ask_stage(members, requests, take)
 
     async def program(group, number):
         await begin.wait()
@@ -180,7 +180,7 @@ async def halted_before(stage, monkeypatch):
             if not asyncio.current_task().cancelling():
                 await asyncio.Event().wait()
 
-    monkeypatch.setattr(StepMaker, "_ask_stage", halting)
+    monkeypatch.setattr(StepMembers, "ask_stage", halting)
     hosts = Hosts(MEMBERS)
     for number in range(MEMBERS):
         hosts.start(number, program)

@@ -11,6 +11,7 @@ import numpy as np
 from p2pfl.consensus.held_sums import HoldAndReveal
 from p2pfl.peer_protocol.calls.commits import Commits
 from p2pfl.peer_protocol.calls.step_maker import StepMaker
+from p2pfl.peer_protocol.calls.step_members import StepMembers
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.trees.layout import TreeLayout
 from tests.node.kit import Log
@@ -104,10 +105,10 @@ class Record:
     def means(self):
         return [step for step in self.steps if step.is_mean]
 
-    def _note_exposed(self, maker):
-        adding = maker._commits._sum
+    def _note_exposed(self, members):
+        adding = members._commits._sum
         if adding is not None and adding.call.operation == "round.average":
-            names = [each.name for each in maker._node.members if each.id in {peer.id for peer in maker._links}]
+            names = [each.name for each in members._node.members if each.id in {peer.id for peer in members._links}]
             self.exposed += [(name, adding.call.position.round, now()) for name in names]
 
     def processes_of(self, member):
@@ -123,7 +124,7 @@ class Record:
     @contextmanager
     def watching_steps(self):
         """See each step as it is made, since after a crash no script may get it."""
-        catch_up, make, ask_stage = Commits.catch_up, StepMaker.make, StepMaker._ask_stage
+        catch_up, make, ask_stage = Commits.catch_up, StepMaker.make, StepMembers.ask_stage
 
         async def watched_catch_up(commits, node):
             await catch_up(commits, node)
@@ -136,16 +137,17 @@ class Record:
                 self.changed.set()
             await make(maker, step)
 
-        async def watched_stage(maker, requests, take):
+        async def watched_stage(members, requests, take):
             if any(isinstance(request, Reveal | HoldAndReveal) for request in requests.values()):
                 self.reveals += 1
-                self._note_exposed(maker)
+                self._note_exposed(members)
                 self.changed.set()
-            await ask_stage(maker, requests, take)
+            await ask_stage(members, requests, take)
 
         with (
             patch.object(Commits, "catch_up", watched_catch_up),
-            patch.multiple(StepMaker, make=watched_make, _ask_stage=watched_stage),
+            patch.object(StepMaker, "make", watched_make),
+            patch.object(StepMembers, "ask_stage", watched_stage),
         ):
             yield
 

@@ -19,8 +19,8 @@ from p2pfl.errors import RoundsAbandoned
 from p2pfl.node.events import Note
 from p2pfl.peer_protocol.calls.commits import Commits
 from p2pfl.peer_protocol.calls.grace import GRACE_SECONDS
+from p2pfl.peer_protocol.calls.masked_steps import MaskedSteps
 from p2pfl.peer_protocol.calls.misses import MeanMissed
-from p2pfl.peer_protocol.calls.step_maker import StepMaker
 from p2pfl.peer_protocol.calls.steps import StepLeader
 from p2pfl.peer_protocol.status.notices import LoopLeftAlone, MeanLost
 from p2pfl.sums.masked.leader import MaskedSum
@@ -197,8 +197,8 @@ async def test_a_wrong_velocity_is_refused(monkeypatch):
             found.velocity.view(np.float64)[:] = 777
         return found
 
-    outcome = StepMaker._outcome
-    monkeypatch.setattr(StepMaker, "_outcome", faulty)
+    outcome = MaskedSteps._outcome
+    monkeypatch.setattr(MaskedSteps, "_outcome", faulty)
     hosts = Hosts(4)
     assert await hosts.run(Counting(2, momentum=0.5)) == [1.5 + 1.75] * 4
     assert hosts.told(LeaderRefused)

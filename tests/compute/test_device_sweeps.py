@@ -153,6 +153,11 @@ def test_auto_takes_the_device_for_a_large_model(hidden: int, is_used: bool, mon
     assert (BACKEND.operations > before) == is_used
 
 
+def test_a_sweep_takes_none_for_the_cpu_as_a_simulation_does(tmp_path: Path) -> None:
+    sweep(seeds=[0], workers=1, device=None, folder=tmp_path / "runs")
+    assert [report["device"] for report in reports(tmp_path / "runs")] == ["cpu"]
+
+
 @pytest.mark.parametrize(
     ("call", "words"),
     [

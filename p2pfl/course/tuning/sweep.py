@@ -59,7 +59,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     rounds: int | None = None,
     folder: str | Path | None = None,
     workers: int = 0,
-    device: str | torch.device = "cpu",
+    device: str | torch.device | None = None,
 ) -> Sweep:
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
@@ -106,7 +106,7 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
     context.run(note_default_data, *(configs[label][0] for label in unnamed))
     planned = [(label, config) for label, by_seed in configs.items() for config in by_seed]
-    device = str(device)
+    device = "cpu" if device is None else str(device)
     for by_seed in configs.values():
         context.run(compute_on, device, by_seed[0])  # It refuses a device before the first run.
     most_rounds = max(config.course.rounds for _, config in planned)

@@ -30,6 +30,7 @@ from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.script.backend.best_file import BestModel, LoopId, best_model_in, best_model_path
 from p2pfl.script.backend.stop_record import StopRecord
 from p2pfl.script.loop.last_start import endless_loop_in
+from p2pfl.script.places.variables import USUAL_FOLDER
 from p2pfl.script.stored.course_end import OTHER_HOST, agreed_members, final_arrays, first_layout
 from p2pfl.script.stored.last_model import COURSE_STAGE, LAST_MODEL, LastModel, last_model_in
 from p2pfl.sums.trees.layout import TreeLayout
@@ -168,6 +169,9 @@ def _chosen_round(path: Path, round: int | None, stored: list[int], *, needs_mea
 
 def refuse_unused(path: Path) -> None:
     """Raise NoModelYet for a path that is no run of any kind, if a site could still make it one."""
+    # `launch` and `simulate` keep a node's folder inside one with its name, where no model will ever appear.
+    if is_in_group(inner := path / USUAL_FOLDER) or course_runs(inner):
+        raise NoModelYet(f"{path} is no run folder; name {inner}")
     # A run that has lost some of its files must not pass for a new one.
     traces = ("*model*.safetensors", "*/*/*model*.safetensors")
     if not path.is_file() and not any(file for pattern in traces for file in path.glob(pattern)):

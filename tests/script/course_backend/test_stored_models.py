@@ -96,6 +96,8 @@ def test_a_folder_without_a_model_differs_from_a_damaged_one(tmp_path):
     p2pfl.Node(folder=new)
     assert error_of(new) is p2pfl.NoModelYet
     run("star", tmp_path, look, 3, unmasked=True)
+    with pytest.raises(p2pfl.NoModelYet, match=r"name .*site-1.state$"):
+        value(tmp_path / "site-1")
     home = tmp_path / "copy" / "courses" / "_"
     assert error_of(home.with_name("second")) is p2pfl.NoModelYet
     (home / LAST_MODEL).unlink()

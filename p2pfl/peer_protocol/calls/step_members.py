@@ -20,6 +20,7 @@ from p2pfl.peer_protocol.calls.departures import Departures
 from p2pfl.peer_protocol.calls.identity import CallId
 from p2pfl.peer_protocol.calls.results import LoopTerms
 from p2pfl.peer_protocol.calls.step_messages import EndCall, ReportStatus, StateVersion
+from p2pfl.peer_protocol.calls.wait_rule import Activity
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.masked.messages import Mask
@@ -29,10 +30,33 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import with_pronoun
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["GroupStep", "StepMembers", "report_again"]
+__all__ = ["GroupStep", "Reports", "StepMembers", "Survey", "report_again"]
+
+Reports = Mapping[Peer, ReportStatus]
 
 _MAX_PAUSE_SECONDS = 8.0  # between two attempts; no less, or `Retries.is_lasting` would never lead to a warning
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The members as one pass sees them. All reports are for the present term and state, in the order of the seats."""
+
+    calls: Reports
+    """The open calls of the earliest stage that has any. Only these are served."""
+    beyond: Reports
+    """The members in later stages of the program, with or without a call."""
+    heeded: Reports
+    """The members that have a say in where a loop goes on."""
+    awaited: Mapping[Peer, Activity]
+    """The members that the next step waits for."""
+    have_all_reported: bool
+    """Whether each awaited member that works or downloads has reported."""
+
+    @property
+    def summing(self) -> list[Peer]:
+        """The members whose calls need a sum, now or in the round that they ask for."""
+        return [peer for peer, each in self.calls.items() if each.status.call and not each.status.call.is_start]
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ latest reports, and does the first of these duties that is due. If none is, the 
 `StepLeader._do_first_duty` gives the reasons for this order. A pass never does a second duty, since the reports and the
 state may have changed during the first.
 
-call_wait.py knows whom to wait for, and planner.py without whom there is no sum. choice.py chooses among different
-calls, and step_maker.py makes the step.
+call_wait.py knows whom to wait for, and planner.py without whom there is no sum. shortages.py finds calls that too
+few members can make, choice.py chooses among different calls, and step_maker.py makes the step.
 """
 
 import asyncio
@@ -31,31 +31,29 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.node.waits.pace import Pace
 from p2pfl.peer_protocol.calls.call_wait import CallWait
-from p2pfl.peer_protocol.calls.choice import CallChoice, LoopEntry, can_sum, overtaken
+from p2pfl.peer_protocol.calls.choice import CallChoice, LoopEntry, overtaken
 from p2pfl.peer_protocol.calls.commits import Commits
 from p2pfl.peer_protocol.calls.comparison import verdicts
 from p2pfl.peer_protocol.calls.departures import Departures
-from p2pfl.peer_protocol.calls.grace import Grace
 from p2pfl.peer_protocol.calls.history import SHORTAGE_WORDS
 from p2pfl.peer_protocol.calls.identity import NO_ROUND, CallId
 from p2pfl.peer_protocol.calls.planner import SumPlanner
 from p2pfl.peer_protocol.calls.quiet import behind_skipped, held_up_by_quiet
 from p2pfl.peer_protocol.calls.results import GroupState, LostSum
+from p2pfl.peer_protocol.calls.shortages import BUSY, ShortageWatch
 from p2pfl.peer_protocol.calls.step_maker import StepFailed, StepMaker
-from p2pfl.peer_protocol.calls.step_members import GroupStep, StepMembers
+from p2pfl.peer_protocol.calls.step_members import GroupStep, Reports, StepMembers, Survey
 from p2pfl.peer_protocol.calls.step_messages import (
     ABSENCES,
     EndCall,
     EndReason,
     JudgeCall,
-    Phase,
     RefuseTree,
     ReportStatus,
     RunRound,
     Shortage,
     StateVersion,
 )
-from p2pfl.peer_protocol.calls.wait_rule import Activity
 from p2pfl.peer_protocol.calls.wait_words import words_for_members, words_for_too_few
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.layout import TreeLayout
@@ -63,32 +61,14 @@ from p2pfl.wire.message import Request
 
 __all__ = ["StepLeader"]
 
-Reports = Mapping[Peer, ReportStatus]
 _Answers = Mapping[Peer, Request[StateVersion]]
 """Requests for `StepMembers.dismiss`, which end or change the calls of their receivers."""
 
 _NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
-_BUSY = ("works", "downloads")  # the activities of linked members that are on their way to a call
 
 # A pass returns words for what the leader waits for. These two results have a further meaning.
 _NO_WAIT = ""  # a duty was done, so the next pass begins at once
 _ANY_CALL = "a site to call the group"  # this holds up nobody, so it is not reported
-
-
-@dataclass(frozen=True, slots=True)
-class _Survey:
-    """The members as one pass sees them. All reports are for the present term and state, in the order of the seats."""
-
-    calls: Reports
-    """The open calls of the earliest stage that has any. Only these are served."""
-    beyond: Reports
-    """The members in later stages of the program, with or without a call."""
-    heeded: Reports
-    """The members that have a say in where a loop goes on."""
-    awaited: Mapping[Peer, Activity]
-    """The members that the next step waits for."""
-    have_all_reported: bool
-    """Whether each awaited member that works or downloads has reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +91,7 @@ class StepLeader:
         self._pace = Pace()
         self.members = StepMembers(node, commits, departures, member, self._pace)
         self.maker = StepMaker(node, commits, self.members)
+        self._shortages = ShortageWatch(commits, departures, self.members, planner, self._pace)
         self._planner = planner
         planner.stays_out = self._asks_for_too_many
         self._calls = CallWait(node, commits, self.members, departures, self._pace, planner)
@@ -125,8 +106,6 @@ class StepLeader:
         self._commits = commits
         self._consensus = commits.consensus
         self._departures = departures
-        self._grace = Grace()  # runs while the open calls have a shortage
-        self._outlier_grace = Grace()  # runs while a mean lacks members, of whom some have withdrawn
         self._nudged_at = -1  # the version of the state at which members were last sent on; see `_bring_others`
 
     @property
@@ -147,11 +126,6 @@ class StepLeader:
     def patience(self) -> float:
         """The largest patience that this member has heard of. It outlasts the member that has set it."""
         return self._pace.patience
-
-    @property
-    def _mending_seconds(self) -> float:
-        """The patience with a shortage. In a job nobody can mend one, so a longer wait would be in vain."""
-        return self.patience if self._departures.can_be_mended else 0.0
 
     @property
     def sent_patience(self) -> float | None:
@@ -196,8 +170,7 @@ class StepLeader:
         """Make passes until the end of the term cancels this. Raises Deposed and JournalError."""
         node = self._node
         self._calls.restart()
-        self._grace = Grace()
-        self._outlier_grace = Grace()
+        self._shortages.restart()
         # An earlier leader may have committed this round unnoticed, so the consensus accepts no other before it.
         # `Consensus._commit` ends the wait for its signatures.
         if (pending := self._consensus.pending) is not None:
@@ -231,7 +204,7 @@ class StepLeader:
         # - `ConsentExchange` hears of a consent or a stance, or finds a consent in the folder;
         # - `GroupMember.take_leave` sets `is_leaving`, and `GroupMember._gather` ends the wait for hosts.
         with self._declared_wait(awaited):
-            await self._calls.change_by(looked, min(self._grace.end, self._outlier_grace.end))
+            await self._calls.change_by(looked, self._shortages.grace_end)
 
     def _declared_wait(self, awaited: str) -> AbstractContextManager[object]:
         """Mark a wait for others. `ProgressWatch` would otherwise take it for a hang, and end the term."""
@@ -264,15 +237,15 @@ class StepLeader:
             if report.term == term and report.status.version == state.version and report.stamp == state.stamp_name
         }
 
-    def _survey(self, members: Sequence[Peer], reports: Reports) -> _Survey:
+    def _survey(self, members: Sequence[Peer], reports: Reports) -> Survey:
         """Sort the reports of a pass. This also gives up the members whose time is over, and sets `missing`."""
         stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
         beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
         calls = {peer: report for peer, report in reports.items() if report.status.ticket and peer not in beyond}
         awaited = self._calls.awaited(members, reports, beyond)
         self.missing = [peer.id for peer, activity in awaited.items() if calls and activity == "is missing"]
-        have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
-        return _Survey(calls, beyond, self._heeded(reports, awaited), awaited, have_all_reported)
+        have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in BUSY)
+        return Survey(calls, beyond, self._heeded(reports, awaited), awaited, have_all_reported)
 
     def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:
         """The reports of the members that have a say in where a loop goes on.
@@ -330,14 +303,12 @@ class StepLeader:
         # 5. Calls that too few members can make must end, or they would wait for ever. This comes before duty 6, so
         # that nobody trains for a round that can have no mean. A grace has to be told also when its condition does not
         # hold, since only that resets it.
-        shortage = self._shortage(survey)
-        outliers = self._needed_outliers(survey, shortage)
+        shortage = self._shortages.find(survey)
+        outliers = self._shortages.needed_outliers(survey, shortage, lacks_hosts=self.maker.masked.lacks_hosts)
         if outliers:
             await self.members.dismiss(_ends(survey.calls, outliers, "needed"))
             return _NO_WAIT
-        # An absence ends the scripts with an error, so a member that called only afterwards would wait for dead ones.
-        is_early = shortage in ABSENCES and any(activity in _BUSY for activity in survey.awaited.values())
-        is_grace_over = self._grace.is_over(shortage is not None and not is_early, self._mending_seconds)
+        is_grace_over = self._shortages.is_grace_over(survey, shortage)
         if shortage is not None:
             return await self._give_up(survey, shortage, is_grace_over=is_grace_over)
 
@@ -350,11 +321,11 @@ class StepLeader:
         # 7. The step comes last, since each duty above may change who can be in it.
         return await self._step_or_wait(survey)
 
-    def _announce(self, survey: _Survey, reports: Reports) -> None:
+    def _announce(self, survey: Survey, reports: Reports) -> None:
         """Have all members name the sites without which the next sum cannot be made, whatever their deadlines are."""
         rounds = [each.status.position.round for each in reports.values() if each.status.position.round != NO_ROUND]
         step = f"round {max(rounds) + 1}" if rounds else f"step {self._commits.state.step + 1}"
-        if _summing(survey.calls):
+        if survey.summing:
             self._planner.announce(self._calls.coming, step)
         elif rounds:  # this may be the end of the last round, so only a member that is lost without a word is named
             self._planner.announce({peer.id for peer in self.members.linked()} | self._departures.left, step)
@@ -374,7 +345,7 @@ class StepLeader:
 
     # -- duties 4 and 6: members that ask for a round ----------------------------------------------------------------
 
-    def _entry(self, survey: _Survey) -> tuple[LoopEntry | None, list[Peer]]:
+    def _entry(self, survey: Survey) -> tuple[LoopEntry | None, list[Peer]]:
         """The rules of the loop in which members ask for a round, and these members."""
         joiners = [peer for peer, each in survey.calls.items() if each.status.is_joining]
         if not joiners:
@@ -385,14 +356,14 @@ class StepLeader:
         statuses = [report.status for report in survey.heeded.values()]
         return LoopEntry(statuses, stage, common.rounds), joiners
 
-    def _too_late_for_loop(self, survey: _Survey) -> list[Peer]:
+    def _too_late_for_loop(self, survey: Survey) -> list[Peer]:
         """The members that ask for a round of a loop that is over."""
         entry, joiners = self._entry(survey)
         if entry is None or not entry.is_over:
             return []
         return [peer for peer in joiners if not survey.calls[peer].status.is_endless]  # no `break` ends such a loop
 
-    async def _let_join(self, survey: _Survey, *, is_needed: bool) -> bool:
+    async def _let_join(self, survey: Survey, *, is_needed: bool) -> bool:
         """Give members their round. Returns whether any got one.
 
         `is_needed`: whether the others are too few for their call.
@@ -410,74 +381,13 @@ class StepLeader:
 
     # -- duty 5: calls that too few members can make -----------------------------------------------------------------
 
-    def _shortage(self, survey: _Survey, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
-        """The reason why too few members can still make the open calls, if so.
-
-        `idle`: the phases in which a member does not count.
-        """
-        if not _summing(survey.calls):  # a start takes the tree of a single member
-            return None
-        if any(each.status.is_endless for each in survey.calls.values()):  # it waits for all that can return
-            return self._planner.shortage({peer.id for peer in self.members.linked()}, ())
-        absent = {peer.id for peer in survey.beyond} | self.members.leaving()
-        unable = (peer for peer, each in survey.calls.items() if each.status.phase in idle and not each.status.is_quiet)
-        watching = {peer.id for peer in unable}
-        # Only a member's own word makes a shortage. One that is dead or cut off may return, and is waited for.
-        shortage = self._too_few(absent, watching) if absent or watching else None
-        present = {peer.id for peer in self.members.linked()} - absent - watching
-        return shortage or self._planner.shortage(present, absent | watching)
-
-    def _too_few(self, absent: set[str], watching: set[str]) -> Shortage | None:
-        """The reason why no sum without these members is large enough, if so."""
-        if self._departures.leaves_too_few(absent):
-            return "left"
-        # Before the first step, any number of unlisted members may be about to join.
-        if self._departures.expects_unlisted and not self._commits.state.step:
-            return None
-        fewest = self.members.fewest
-        # None stands for a member whose policy is not known. It is taken to accept the smallest sum.
-        able = [self.members.reports.get(each) for each in self._consensus.seats.keys() - absent - watching]
-        able += [None] * self._departures.to_come
-        if len(able) < fewest:
-            return "weights" if watching else "left"
-        if fewest == 1:  # the size that a member asks for counts only with masks; see `CallChoice._willing`
-            return None
-        wishes = (fewest if report is None else max(fewest, report.fewest) for report in able)
-        return None if can_sum(wishes) else "policies"
-
-    def _needed_outliers(self, survey: _Survey, shortage: Shortage | None) -> list[Peer]:
-        """The outliers without which no mean is possible, once their calls must end. This updates their grace.
-
-        An outlier that has withdrawn waits for the others' mean, while the others wait for a further value.
-        """
-        withdrawn = []
-        # An awaited member may still make the mean possible, and a shortage ends the calls anyway.
-        if not survey.awaited and shortage is None:
-            final = {peer: each.status for peer, each in survey.calls.items() if not each.status.may_skip}
-            withdrawn = [peer for peer, status in final.items() if status.phase == "withdrawn"]
-        wishes = (max(self.members.fewest, each.fewest) for each in survey.calls.values() if each.status.is_adding)
-        lacks_hosts = self.maker.masked.lacks_hosts
-        is_stuck = bool(withdrawn) and (lacks_hosts or not can_sum(wishes) or self._needs_any(withdrawn))
-        is_grace_over = self._outlier_grace.is_over(is_stuck, self._mending_seconds)
-        if not is_stuck:
-            return []
-        # If absent members could make up for the outliers, those first get time to return.
-        if not is_grace_over and self._shortage(survey, ("watching", "withdrawn")) is None:
-            return []
-        return withdrawn
-
-    def _needs_any(self, members: Iterable[Peer]) -> bool:
-        """Whether the rule on absences allows the others no sum without these members."""
-        absent = {peer.id for peer in members}
-        return self._planner.lacks({peer.id for peer in self.members.linked()} - absent, absent)
-
-    async def _give_up(self, survey: _Survey, shortage: Shortage, *, is_grace_over: bool) -> str:
+    async def _give_up(self, survey: Survey, shortage: Shortage, *, is_grace_over: bool) -> str:
         """End the calls that too few members can make, or else return words for the wait."""
         calls = survey.calls
         # Members that have left may come back within the grace. Those that wait in a later call will not.
         waiting = {peer.id for peer, report in survey.beyond.items() if report.status.ticket}
         is_final = is_grace_over or self._departures.leaves_too_few(waiting)
-        hopeless = _summing(calls)
+        hopeless = survey.summing
         if not is_final:
             # A call with a stored result loses nothing by ending now, since it gets that; see `CallHistory.too_few`.
             hopeless = [peer for peer in hopeless if calls[peer].status.is_unseen]
@@ -490,7 +400,7 @@ class StepLeader:
 
     # -- duty 7: the step --------------------------------------------------------------------------------------------
 
-    async def _step_or_wait(self, survey: _Survey) -> str:
+    async def _step_or_wait(self, survey: Survey) -> str:
         """Serve the open calls if nothing is waited for, or else return words for the wait."""
         if not survey.calls:
             return _ANY_CALL
@@ -515,7 +425,7 @@ class StepLeader:
             return ""
         return f"the listed hosts that have not joined: {hosts} (start them, or pass patience= to begin without them)"
 
-    async def _serve(self, survey: _Survey) -> str:
+    async def _serve(self, survey: Survey) -> str:
         """Choose the next call, and answer the members whose calls disagree with it. If none do, go on to its step."""
         trees = {peer: each for peer, each in survey.calls.items() if each.status.call and each.status.call.has_tree}
         if not trees:  # the callers ask for a round, which `_let_join` holds back
@@ -546,7 +456,7 @@ class StepLeader:
             return _NO_WAIT
         return await self._make_step(survey, choice, step)
 
-    async def _make_step(self, survey: _Survey, choice: CallChoice, step: GroupStep) -> str:
+    async def _make_step(self, survey: Survey, choice: CallChoice, step: GroupStep) -> str:
         """Make the chosen step, unless further members must or can be brought to it first."""
         may_others_come = self._departures.may_others_come(is_first_step=not choice.state.step)
         held_up = held_up_by_quiet(choice, may_others_come=may_others_come)
@@ -577,7 +487,7 @@ class StepLeader:
         await self.maker.make(step)
         return _NO_WAIT
 
-    def _lacks_witness(self, survey: _Survey, *, may_others_come: bool) -> bool:
+    def _lacks_witness(self, survey: Survey, *, may_others_come: bool) -> bool:
         """Whether a masked start must wait. A site that is alone cannot know that others have its weights, too."""
         if self.members.fewest == 1 or len(survey.calls) > 1:
             return False
@@ -590,12 +500,12 @@ class StepLeader:
         if not (call.is_pooling and call.is_in_round) or not replace(choice, accepted=frozenset).contributors(set()):
             return {}
         ahead = [peer for peer, each in choice.calls.items() if each.status.position > call.position]
-        if not self._needs_any(ahead):
+        if not self._shortages.needs_any(ahead):
             return {}
         end = EndCall("", "too few", "consent", self._planner.wait_of([peer.id for peer in choice.callers]))
         return {peer: replace(end, ticket=each.status.ticket) for peer, each in choice.callers.items()}
 
-    async def _bring_others(self, survey: _Survey, choice: CallChoice) -> bool:
+    async def _bring_others(self, survey: Survey, choice: CallChoice) -> bool:
         """Send members on towards the next call. Returns whether there were any."""
         has_given_round = await self._let_join(survey, is_needed=True)
         if has_given_round:
@@ -684,8 +594,3 @@ def _valid_layout(call: CallId, report: ReportStatus, state: GroupState) -> Tree
     if call.operation == "round.average" and known is None:  # its loop has not begun
         return None
     return layout if layout.digest == call.layout else None
-
-
-def _summing(calls: Reports) -> list[Peer]:
-    """The members whose calls need a sum, now or in the round that they ask for."""
-    return [peer for peer, each in calls.items() if each.status.call is not None and not each.status.call.is_start]

@@ -46,7 +46,7 @@ def total(loader: Any, *, is_indexed: bool = True) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:.*torch.jit.script:FutureWarning")
 @pytest.mark.parametrize(
     "kind", [pytest.param(kind, marks=[pytest.mark.slow] if kind == "graphs" else []) for kind in COLLATORS]
 )

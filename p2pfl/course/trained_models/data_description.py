@@ -16,7 +16,7 @@ __all__ = ["has_numbers", "inputs_of"]
 
 
 def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
-    """What a run folder stores about the data of its model; see `read_inputs`. `whole`: with hidden statistics."""
+    """Describe the data of a model for its run folder; see `read_inputs`. `whole`: with hidden statistics."""
     if setup.parts:
         return {str(seat): replace(_party_inputs(setup, seat), own=own or OwnExport()) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats

@@ -9,7 +9,7 @@ from p2pfl.peer_protocol.calls.commits import Commits
 from p2pfl.peer_protocol.calls.departures import Departures
 from p2pfl.peer_protocol.calls.grace import Grace
 from p2pfl.peer_protocol.calls.planner import SumPlanner
-from p2pfl.peer_protocol.calls.step_members import StepMembers, Survey
+from p2pfl.peer_protocol.calls.step_members import StepMembers, StepSurvey
 from p2pfl.peer_protocol.calls.step_messages import ABSENCES, Phase, Shortage
 
 __all__ = ["BUSY", "ShortageWatch"]
@@ -40,7 +40,7 @@ class ShortageWatch:
         """The time at which the next grace ends."""
         return min(self._grace.end, self._outlier_grace.end)
 
-    def is_grace_over(self, survey: Survey, shortage: Shortage | None) -> bool:
+    def is_grace_over(self, survey: StepSurvey, shortage: Shortage | None) -> bool:
         """Whether this shortage has lasted for too long. This updates its grace."""
         # An absence ends the scripts with an error, so a member that called only afterwards would wait for dead ones.
         is_early = shortage in ABSENCES and any(activity in BUSY for activity in survey.awaited.values())
@@ -51,7 +51,7 @@ class ShortageWatch:
         """The patience with a shortage. In a job nobody can mend one, so a longer wait would be in vain."""
         return self._pace.patience if self._departures.can_be_mended else 0.0
 
-    def find(self, survey: Survey, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
+    def find(self, survey: StepSurvey, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
         """The reason why too few members can still make the open calls, if so.
 
         `idle`: the phases in which a member does not count.
@@ -86,7 +86,7 @@ class ShortageWatch:
         wishes = (fewest if report is None else max(fewest, report.fewest) for report in able)
         return None if can_sum(wishes) else "policies"
 
-    def needed_outliers(self, survey: Survey, shortage: Shortage | None, *, lacks_hosts: bool) -> list[Peer]:
+    def needed_outliers(self, survey: StepSurvey, shortage: Shortage | None, *, lacks_hosts: bool) -> list[Peer]:
         """The outliers without which no mean is possible, once their calls must end. This updates their grace.
 
         An outlier that has withdrawn waits for the others' mean, while the others wait for a further value.

@@ -30,7 +30,7 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import with_pronoun
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["GroupStep", "Reports", "StepMembers", "Survey", "report_again"]
+__all__ = ["GroupStep", "Reports", "StepMembers", "StepSurvey", "report_again"]
 
 Reports = Mapping[Peer, ReportStatus]
 
@@ -39,7 +39,7 @@ _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a 
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class StepSurvey:
     """The members as one pass sees them. All reports are for the present term and state, in the order of the seats."""
 
     calls: Reports

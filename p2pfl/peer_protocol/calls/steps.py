@@ -42,7 +42,7 @@ from p2pfl.peer_protocol.calls.quiet import behind_skipped, held_up_by_quiet
 from p2pfl.peer_protocol.calls.results import GroupState, LostSum
 from p2pfl.peer_protocol.calls.shortages import BUSY, ShortageWatch
 from p2pfl.peer_protocol.calls.step_maker import StepFailed, StepMaker
-from p2pfl.peer_protocol.calls.step_members import GroupStep, Reports, StepMembers, Survey
+from p2pfl.peer_protocol.calls.step_members import GroupStep, Reports, StepMembers, StepSurvey
 from p2pfl.peer_protocol.calls.step_messages import (
     ABSENCES,
     EndCall,
@@ -237,7 +237,7 @@ class StepLeader:
             if report.term == term and report.status.version == state.version and report.stamp == state.stamp_name
         }
 
-    def _survey(self, members: Sequence[Peer], reports: Reports) -> Survey:
+    def _survey(self, members: Sequence[Peer], reports: Reports) -> StepSurvey:
         """Sort the reports of a pass. This also gives up the members whose time is over, and sets `missing`."""
         stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
         beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
@@ -245,7 +245,7 @@ class StepLeader:
         awaited = self._calls.awaited(members, reports, beyond)
         self.missing = [peer.id for peer, activity in awaited.items() if calls and activity == "is missing"]
         have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in BUSY)
-        return Survey(calls, beyond, self._heeded(reports, awaited), awaited, have_all_reported)
+        return StepSurvey(calls, beyond, self._heeded(reports, awaited), awaited, have_all_reported)
 
     def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:
         """The reports of the members that have a say in where a loop goes on.
@@ -321,7 +321,7 @@ class StepLeader:
         # 7. The step comes last, since each duty above may change who can be in it.
         return await self._step_or_wait(survey)
 
-    def _announce(self, survey: Survey, reports: Reports) -> None:
+    def _announce(self, survey: StepSurvey, reports: Reports) -> None:
         """Have all members name the sites without which the next sum cannot be made, whatever their deadlines are."""
         rounds = [each.status.position.round for each in reports.values() if each.status.position.round != NO_ROUND]
         step = f"round {max(rounds) + 1}" if rounds else f"step {self._commits.state.step + 1}"
@@ -345,7 +345,7 @@ class StepLeader:
 
     # -- duties 4 and 6: members that ask for a round ----------------------------------------------------------------
 
-    def _entry(self, survey: Survey) -> tuple[LoopEntry | None, list[Peer]]:
+    def _entry(self, survey: StepSurvey) -> tuple[LoopEntry | None, list[Peer]]:
         """The rules of the loop in which members ask for a round, and these members."""
         joiners = [peer for peer, each in survey.calls.items() if each.status.is_joining]
         if not joiners:
@@ -356,14 +356,14 @@ class StepLeader:
         statuses = [report.status for report in survey.heeded.values()]
         return LoopEntry(statuses, stage, common.rounds), joiners
 
-    def _too_late_for_loop(self, survey: Survey) -> list[Peer]:
+    def _too_late_for_loop(self, survey: StepSurvey) -> list[Peer]:
         """The members that ask for a round of a loop that is over."""
         entry, joiners = self._entry(survey)
         if entry is None or not entry.is_over:
             return []
         return [peer for peer in joiners if not survey.calls[peer].status.is_endless]  # no `break` ends such a loop
 
-    async def _let_join(self, survey: Survey, *, is_needed: bool) -> bool:
+    async def _let_join(self, survey: StepSurvey, *, is_needed: bool) -> bool:
         """Give members their round. Returns whether any got one.
 
         `is_needed`: whether the others are too few for their call.
@@ -381,7 +381,7 @@ class StepLeader:
 
     # -- duty 5: calls that too few members can make -----------------------------------------------------------------
 
-    async def _give_up(self, survey: Survey, shortage: Shortage, *, is_grace_over: bool) -> str:
+    async def _give_up(self, survey: StepSurvey, shortage: Shortage, *, is_grace_over: bool) -> str:
         """End the calls that too few members can make, or else return words for the wait."""
         calls = survey.calls
         # Members that have left may come back within the grace. Those that wait in a later call will not.
@@ -400,7 +400,7 @@ class StepLeader:
 
     # -- duty 7: the step --------------------------------------------------------------------------------------------
 
-    async def _step_or_wait(self, survey: Survey) -> str:
+    async def _step_or_wait(self, survey: StepSurvey) -> str:
         """Serve the open calls if nothing is waited for, or else return words for the wait."""
         if not survey.calls:
             return _ANY_CALL
@@ -425,7 +425,7 @@ class StepLeader:
             return ""
         return f"the listed hosts that have not joined: {hosts} (start them, or pass patience= to begin without them)"
 
-    async def _serve(self, survey: Survey) -> str:
+    async def _serve(self, survey: StepSurvey) -> str:
         """Choose the next call, and answer the members whose calls disagree with it. If none do, go on to its step."""
         trees = {peer: each for peer, each in survey.calls.items() if each.status.call and each.status.call.has_tree}
         if not trees:  # the callers ask for a round, which `_let_join` holds back
@@ -456,7 +456,7 @@ class StepLeader:
             return _NO_WAIT
         return await self._make_step(survey, choice, step)
 
-    async def _make_step(self, survey: Survey, choice: CallChoice, step: GroupStep) -> str:
+    async def _make_step(self, survey: StepSurvey, choice: CallChoice, step: GroupStep) -> str:
         """Make the chosen step, unless further members must or can be brought to it first."""
         may_others_come = self._departures.may_others_come(is_first_step=not choice.state.step)
         held_up = held_up_by_quiet(choice, may_others_come=may_others_come)
@@ -487,7 +487,7 @@ class StepLeader:
         await self.maker.make(step)
         return _NO_WAIT
 
-    def _lacks_witness(self, survey: Survey, *, may_others_come: bool) -> bool:
+    def _lacks_witness(self, survey: StepSurvey, *, may_others_come: bool) -> bool:
         """Whether a masked start must wait. A site that is alone cannot know that others have its weights, too."""
         if self.members.fewest == 1 or len(survey.calls) > 1:
             return False
@@ -505,7 +505,7 @@ class StepLeader:
         end = EndCall("", "too few", "consent", self._planner.wait_of([peer.id for peer in choice.callers]))
         return {peer: replace(end, ticket=each.status.ticket) for peer, each in choice.callers.items()}
 
-    async def _bring_others(self, survey: Survey, choice: CallChoice) -> bool:
+    async def _bring_others(self, survey: StepSurvey, choice: CallChoice) -> bool:
         """Send members on towards the next call. Returns whether there were any."""
         has_given_round = await self._let_join(survey, is_needed=True)
         if has_given_round:

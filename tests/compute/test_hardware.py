@@ -111,7 +111,6 @@ def test_a_program_names_its_device(case: str, tmp_path: Path, monkeypatch: pyte
     subprocess.run([sys.executable, "-c", PROGRAM + PROGRAMS[case], real_device(monkeypatch), tmp_path], check=True)
 
 
-@pytest.mark.full
 @pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("case", PROGRAMS)

@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 import p2pfl
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 
 class Training:

@@ -17,7 +17,7 @@ cost, CI keeps a script in each topology, one journey for each other area, tests
 Before you mark a case `full` or `costly`, check that CI still reaches its branches, above all in group, consensus, sums
 and privacy:
 
-    coverage run --branch --include='p2pfl/peer_protocol/*' -m pytest -m 'not (full or costly)' tests/group
+    coverage run --branch --include='p2pfl/peer_protocol/*' -m pytest -m 'not (full or costly)' tests/peer_protocol
 """
 
 import os

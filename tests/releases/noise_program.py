@@ -11,7 +11,7 @@ from opacus import PrivacyEngine
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 CARELESS = 1  # this member changes its model outside of the optimizer, in the first round
 DEMANDER = 3  # only this member's policy requires all sites

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import runpy
 import shutil
 from dataclasses import replace
 
@@ -21,6 +20,7 @@ from p2pfl.peer_protocol.calls.succession import successor
 from p2pfl.peer_protocol.member.runs import KeptRun
 from tests.peer_protocol.members import Hosts
 from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
+from tests.releases.stored_programs import stored_program
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -32,7 +32,7 @@ class StoredRun:
     """A copy of one run of the sample, with its three hosts and its program."""
 
     def __init__(self, name, home, release=SIXTH):
-        program = runpy.run_path(str(unpacked("loops", home, release) / "loop_program.py"))
+        program = stored_program(unpacked("loops", home, release) / "loop_program.py")
         kind = "finished" if name in program["FINISHED"] else "killed"
         self.training = replace(program[kind.upper()][name], shift=SHIFT)
         self.hosts = Hosts(3, home / kind, latency=0.01, run=self.training.run)

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import runpy
 from functools import partial
 
 import pytest
@@ -10,6 +9,7 @@ from opacus.accountants import PRVAccountant
 
 import p2pfl
 from tests.releases.kit import EIGHTH, ELEVENTH, unpacked
+from tests.releases.stored_programs import stored_program
 
 pytestmark = [
     pytest.mark.slow,
@@ -22,7 +22,7 @@ def start(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("noise", tmp_path, request.param))
     # One site of the stored run has voided its epsilon, and goes on only with that word.
     monkeypatch.setattr(p2pfl, "Policy", partial(p2pfl.Policy, accept=("no_epsilon",)))
-    return runpy.run_path("noise_program.py")["start"]
+    return stored_program("noise_program.py")["start"]
 
 
 @pytest.mark.parametrize("ledgers", [pytest.param("ledgers", marks=pytest.mark.full), "empty"])

@@ -1,12 +1,10 @@
 """A stored local state gives a script its optimizer, its schedule and its scale back."""
 
-import runpy
-import sys
-
 import pytest
 
-from tests.peer_protocol import members
+from tests.peer_protocol.members import Hosts
 from tests.releases.kit import ELEVENTH, TWELFTH, unpacked
+from tests.releases.stored_programs import stored_program
 
 pytestmark = pytest.mark.slow
 
@@ -15,9 +13,8 @@ pytestmark = pytest.mark.slow
 async def test_a_stored_training_goes_on_as_a_plain_loop_does(release, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("optimizers", tmp_path, release))
     # The kit of the tests is among the program's own modules, and has been edited since.
-    monkeypatch.setitem(sys.modules, "tests.group.members", members)  # its name in the stored programs
-    monkeypatch.setattr(members.Hosts, "defaults", {"accept": "changed_run"})
-    program = runpy.run_path("optimizer_program.py")
+    monkeypatch.setattr(Hosts, "defaults", {"accept": "changed_run"})
+    program = stored_program("optimizer_program.py")
     trained = await program["play"](6)
     plain = program["Training"]()
     for _ in range(6):

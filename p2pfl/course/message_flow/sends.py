@@ -2,7 +2,7 @@
 
 A message counts as sent if the role builds it and it is no answer, or if it is an argument of a `tell` or an `ask`.
 Functions and classes that the role calls are read too, if they are in its own module, or in p2pfl.node.spread,
-p2pfl.group, p2pfl.sums, p2pfl.rounds, p2pfl.algorithms or p2pfl.tables.
+p2pfl.peer_protocol, p2pfl.sums, p2pfl.rounds, p2pfl.algorithms or p2pfl.tables.
 """
 
 import ast
@@ -23,7 +23,7 @@ _VERBS = {"tell", "tell_all", "ask", "ask_all"}
 _SHARED = (
     "p2pfl.node.spread.",
     "p2pfl.consensus.",
-    "p2pfl.group.",
+    "p2pfl.peer_protocol.",
     "p2pfl.script.",
     "p2pfl.sums.",
     "p2pfl.rounds.",

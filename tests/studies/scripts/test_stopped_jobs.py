@@ -117,7 +117,9 @@ def test_the_warnings_of_several_sites_make_one_sentence_and_no_peer_writes_one(
 
 
 def test_each_kind_is_the_name_of_an_event():
-    for module in pkgutil.walk_packages(importlib.import_module("p2pfl.group").__path__, "p2pfl.group."):
+    for module in pkgutil.walk_packages(
+        importlib.import_module("p2pfl.peer_protocol").__path__, "p2pfl.peer_protocol."
+    ):
         importlib.import_module(module.name)
     names, kinds = set(), [Event]
     while kinds:

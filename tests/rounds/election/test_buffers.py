@@ -118,8 +118,8 @@ def test_a_model_is_hashed_when_it_is_made_and_before_it_is_trained(monkeypatch,
     """Simulated clients of a fixed server share its message."""
     passes, chunks_hash = Counter(), vectors.chunks_hash
 
-    def counted(chunks):
-        digest = chunks_hash(chunks)
+    def counted(chunks, nbytes=0):
+        digest = chunks_hash(chunks, nbytes)
         passes[digest] += 1
         return digest
 

@@ -54,6 +54,23 @@ $(ULTRALYTICS)/installed: pyproject.toml tests/stacks/requirements-ultralytics.t
 		--requirement tests/stacks/requirements-ultralytics.txt
 	touch $@
 
+# The tests that need `torch.jit.script`, which torch 2.16 has removed. PyG 2.8.1 does not load without it.
+PYG := build/pyg
+
+.PHONY: test-pyg
+test-pyg: $(PYG)/installed
+	$(PYG)/bin/python -W ignore -c 'import torch_geometric' # or its tests would be skipped
+	$(PYG)/bin/python -m pytest -rfEs $(TEST_OPTIONS) $$(grep -rl --include 'test_*.py' -e '^from tests.pyg ' -e 'jit.script(' tests)
+
+$(PYG)/installed: pyproject.toml constraints.txt
+	$(PYTHON) -m venv $(PYG)
+	sed 's/^torch==.*/torch==2.15.0/' constraints.txt >$(PYG)/constraints.txt
+	$(PYG)/bin/python -I tests/project/install_torch.py $(PYG)/constraints.txt $(CPU_INDEX)
+	$(PYG)/bin/python -m pip install --quiet uv
+	$(PYG)/bin/uv pip install --python $(PYG)/bin/python --constraint $(PYG)/constraints.txt \
+		--editable '.[graphs,molecules,quick-test]'
+	touch $@
+
 # Scripts and courses on an NVIDIA GPU, against the CPU. The CUDA build of torch gets an environment of its own.
 GPU := build/gpu
 

@@ -15,13 +15,13 @@ def obstacle(python: str, system: str, processor: str, version: str) -> str | No
         return f"p2pfl needs Python 3.14 or newer, not {python}; name another one, as in make demo PYTHON=python3.15"
     if system == "Darwin" and processor != "arm64":
         return (
-            "torch 2.15.0 does not exist for Intel Macs; use Linux, for example in a container, "
+            "torch 2.16.0 does not exist for Intel Macs; use Linux, for example in a container, "
             "or on Apple silicon a Python that is built for arm64"
         )
     if system == "Darwin" and _numbers(version) < (14,):
-        return f"torch 2.15.0 needs macOS 14 or newer, not {version}; update macOS, or use Linux in a container"
+        return f"torch 2.16.0 needs macOS 14 or newer, not {version}; update macOS, or use Linux in a container"
     if system == "Linux" and _numbers(version) < (2, 28):
-        return f"torch 2.15.0 needs glibc 2.28 or newer, and this host has {version or 'none'}; use a recent Debian"
+        return f"torch 2.16.0 needs glibc 2.28 or newer, and this host has {version or 'none'}; use a recent Debian"
     return None
 
 

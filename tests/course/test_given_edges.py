@@ -2,7 +2,6 @@
 
 import csv
 import io
-import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -18,16 +17,9 @@ from p2pfl.course.config import course_text
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError
 from tests.data.graphs.kit import graph_course
+from tests.pyg import pyg
 
 pytestmark = pytest.mark.slow
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # it uses parts of torch that are deprecated
-    from torch_geometric import seed_everything
-    from torch_geometric.data import Data
-    from torch_geometric.nn import SimpleConv
-    from torch_geometric.transforms import RandomLinkSplit
-    from torch_geometric.utils import to_undirected
 
 RNG = np.random.default_rng(0)
 ENDS = np.c_[RNG.integers(30, size=(2, 150)), [[3, 4, 4], [3, 5, 5]]]  # with a loop, and an edge that is repeated
@@ -50,7 +42,7 @@ class Weighted(nn.Module):
 class OfData(Weighted):
     def __init__(self, outputs):
         super().__init__(outputs)
-        self.layer = SimpleConv()  # shows that the module takes a graph
+        self.layer = pyg("nn").SimpleConv()  # shows that the module takes a graph
 
     def forward(self, data):
         return super().forward(**data.to_dict())
@@ -69,6 +61,10 @@ def tensors(arrays):
     return {name: torch.as_tensor(each) for name, each in arrays.items()}
 
 
+def undirected():
+    return pyg("utils").to_undirected(torch.tensor(ENDS[:, ENDS[0] != ENDS[1]]))
+
+
 def inputs_of(shard, seed=None):
     return shard.batch(shard.indices, seed).inputs
 
@@ -81,8 +77,9 @@ def numbers_of_edges(inputs):
     return numbers.tolist()
 
 
-@pytest.mark.parametrize(("given", "model"), [(GRAPH, "Weighted"), (Data(**tensors(GRAPH)), "OfData")])
-def test_the_whole_graph_and_each_part_have_the_given_edges(given, model):
+@pytest.mark.parametrize("model", ["Weighted", "OfData"])
+def test_the_whole_graph_and_each_part_have_the_given_edges(model):
+    given = pyg("data").Data(**tensors(GRAPH)) if model == "OfData" else GRAPH
     setup = prepare(config := course(model), data=given)
     assert numbers_of_edges(inputs_of(setup.dataset.test)) == list(range(153))
     for shard in setup.shards.values():
@@ -121,7 +118,7 @@ def test_a_list_of_edges_and_earlier_runs_stay_undirected():
     for setup in (listed, former, prepare(graph_course(), data=GRAPH)):
         inputs = inputs_of(setup.dataset.test)
         assert inputs.keys() == {"x", "edge_index"}
-        assert inputs["edge_index"].equal(to_undirected(torch.tensor(ENDS[:, ENDS[0] != ENDS[1]])))
+        assert inputs["edge_index"].equal(undirected())
 
 
 @pytest.mark.parametrize("model", ["gcn", "logistic"])
@@ -129,7 +126,7 @@ def test_one_note_names_what_a_built_in_model_changes(model):
     config = graph_course(model={"name": model})
     (note,) = (each for each in data_notes(prepare(config, data=GRAPH)) if "direction" in each)
     assert all(word in note for word in ("loops", "repeated", "edge_weight", "edge_type"))
-    plain = {"x": X, "y": GRAPH["y"], "edge_index": to_undirected(torch.tensor(ENDS[:, ENDS[0] != ENDS[1]]))}
+    plain = {"x": X, "y": GRAPH["y"], "edge_index": undirected()}
     assert not any("edge_index" in each for each in data_notes(prepare(config, data=plain)))
 
 
@@ -178,7 +175,7 @@ def as_list(pairs):
 def test_the_masks_of_edges_choose_examples_and_messages():
     parts = np.arange(153) % 5
     masks = {"train_edge_mask": parts < 3, "valid_edge_mask": parts == 3, "test_edge_mask": parts == 4}
-    setup = prepare(course(data={"task": "links"}), data=Data(**tensors({"x": X} | EDGES | masks)))
+    setup = prepare(course(data={"task": "links"}), data=pyg("data").Data(**tensors({"x": X} | EDGES | masks)))
     inputs = inputs_of(setup.dataset.test)
     assert np.array_equal(inputs["edge_label_index"], ENDS[:, parts == 4])
     assert numbers_of_edges(inputs) == np.flatnonzero(parts < 3).tolist()
@@ -198,9 +195,9 @@ def test_links_of_one_kind_keep_their_direction_and_held_out_ones_carry_no_messa
 
 
 def link_split(**options):
-    seed_everything(0)
-    edge_index = to_undirected(torch.tensor(ENDS[:, ENDS[0] != ENDS[1]]))
-    return RandomLinkSplit(is_undirected=True, **options)(Data(torch.tensor(X), edge_index))
+    pyg("seed").seed_everything(0)
+    split = pyg("transforms").RandomLinkSplit(is_undirected=True, **options)
+    return split(pyg("data").Data(torch.tensor(X), undirected()))
 
 
 @pytest.mark.parametrize(

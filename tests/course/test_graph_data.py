@@ -1,7 +1,6 @@
 """Courses on the nodes and links of one graph: what each seat knows, and what it trains."""
 
 import json
-import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -24,13 +23,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from tests.data.graphs.kit import graph_course, planted, site_files
+from tests.pyg import pyg
 
 pytestmark = pytest.mark.slow
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # it uses parts of torch that are deprecated
-    from torch_geometric.data import Data
-    from torch_geometric.nn import GCNConv, SAGEConv
 
 GRAPH = planted()
 LINKS = {"task": "links", "negatives": 2}
@@ -59,7 +54,7 @@ def test_each_network_learns(name):
 
 def test_a_round_agrees_with_a_loop_over_torch_geometric():
     setup = prepared(model={"parameters": {"dropout": 0.0}}, course={"rounds": 1}, train={"batch_size": 2})
-    layers, average = [GCNConv(8, 64), GCNConv(64, 3)], torch.zeros_like(setup.model.initial)
+    layers, average = [pyg("nn").GCNConv(8, 64), pyg("nn").GCNConv(64, 3)], torch.zeros_like(setup.model.initial)
     for shard in setup.shards.values():
         flat, store = setup.model.initial.clone(), shard.dataset.store
         named = dict(
@@ -225,7 +220,7 @@ def test_files_with_ids_give_the_sums_of_the_whole_graph(tmp_path):
 class Lazy(nn.Module):
     def __init__(self, outputs):
         super().__init__()
-        self.first, self.second = SAGEConv(-1, 16), SAGEConv(-1, outputs)
+        self.first, self.second = pyg("nn").SAGEConv(-1, 16), pyg("nn").SAGEConv(-1, outputs)
 
     def forward(self, data):
         return self.second(self.first(data.x, data.edge_index).relu(), data.edge_index)
@@ -234,7 +229,7 @@ class Lazy(nn.Module):
 class Cached(nn.Module):
     def __init__(self, input_shape, outputs, cached=True):
         super().__init__()
-        self.layer = GCNConv(input_shape[0], outputs, cached=cached)
+        self.layer = pyg("nn").GCNConv(input_shape[0], outputs, cached=cached)
 
     def forward(self, x, edge_index):
         return self.layer(x, edge_index)
@@ -242,7 +237,7 @@ class Cached(nn.Module):
 
 def as_data(**more):
     x, y, edge_index = (torch.as_tensor(each) for each in GRAPH.values())
-    return Data(x, edge_index, y=y, **more)
+    return pyg("data").Data(x, edge_index, y=y, **more)
 
 
 @pytest.mark.parametrize(
@@ -252,6 +247,12 @@ def test_a_users_model_trains_on_a_users_graph(model):
     setup = prepared(as_data(), model=model, partition={"overlap": 0.7}, course={"rounds": 10})
     assert setup.model.initial.equal(prepared(model=model).model.initial)
     assert simulate(setup).rounds[-1].metrics["accuracy"] > 0.75
+
+
+def test_a_layer_that_caches_its_graph_is_refused():
+    pyg("nn")
+    with pytest.raises(ConfigError, match="cached"):
+        prepared(model={"name": f"{__name__}:Cached"})
 
 
 def test_tensors_of_a_graph_are_not_left_out_silently():
@@ -264,7 +265,6 @@ def test_tensors_of_a_graph_are_not_left_out_silently():
 @pytest.mark.parametrize(
     ("tables", "field"),
     [
-        ({"model": {"name": f"{__name__}:Cached"}}, "cached"),
         ({"model": {"name": "sage"}, "partition": {"edges": "sums"}}, "partition.edges"),
         ({"model": {"name": "mlp"}, "partition": {"edges": "neighbours"}}, "partition.edges"),
         ({"model": {"name": "mlp"}, "partition": {"overlap": 0.1}}, "partition.overlap"),
@@ -307,6 +307,7 @@ def test_a_stored_model_is_applied_to_a_graph(tmp_path, capsys, data, rows):
 
 @pytest.mark.parametrize(("given", "width"), [({}, 3), ({"in_channels": -1}, 3), ({"out_channels": 5}, 5)])
 def test_a_ready_made_model_gets_its_channels_and_surplus_outputs_get_a_note(given, width):
+    pyg("nn")
     parameters = {"hidden_channels": 16, "num_layers": 2, **given}
     setup = prepared(model={"name": "torch_geometric.nn.models:GraphSAGE", "parameters": parameters})
     found = outputs(setup, setup.shards[1])

@@ -8,6 +8,7 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader
 
 from p2pfl.integrations.examples import ExampleCounter
+from tests.pyg import pyg
 
 ROWS = [(torch.zeros(3, 4, 4), "a text")] * 19
 BUCKETS = [range(2), range(2, 7), range(7, 19)]
@@ -18,9 +19,8 @@ def images(rows: Any) -> Any:
 
 
 def graphs(rows: Any) -> Any:
-    from torch_geometric.data import Batch, Data
-
-    return Batch.from_data_list([Data(x=image) for image in images(rows)])
+    data = pyg("data")
+    return data.Batch.from_data_list([data.Data(x=image) for image in images(rows)])
 
 
 COLLATORS = {

@@ -70,6 +70,8 @@ class Net(nn.Module):
 
 
 def built(way):
+    if way in ("scripted", "traced") and not hasattr(torch.jit, "script"):
+        pytest.skip("needs TorchScript, which the torch of `make test-pyg` has")
     torch.manual_seed(0)
     return Net(way)
 
@@ -96,7 +98,8 @@ def test_a_function_trains_each_layer_as_a_plain_loop_does(way):
 
 @pytest.mark.parametrize("way", ["hook", "scripted", *UNCOPIED])
 def test_the_module_of_an_outcome_scores_as_the_run_reports(way):
-    model = built(way) if way == "hook" else lambda: Net(way)
+    instance = built(way)
+    model = instance if way == "hook" else lambda: Net(way)
     outcome = p2pfl.simulate(model=model, data=(X, Y, X, Y), rounds=2, settings={"topology.n": 3})
     module = outcome.module()
     assert cross_entropy(module(X), Y).item() == pytest.approx(outcome.rounds[-1].metrics["loss"], abs=1e-5)

@@ -19,7 +19,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.model_building import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
-from tests.data.graphs.whole import molecules, pyg, tu_folder
+from tests.data.graphs.whole import molecules, tu_folder
+from tests.pyg import pyg
 
 pytestmark = pytest.mark.slow
 

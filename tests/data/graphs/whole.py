@@ -1,18 +1,9 @@
 """Small tables of molecules, and folders of graphs."""
 
 import random
-import warnings
-from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 RINGS = ("", "c1ccccc1", "C1CCCCC1", "c1ccncc1", "C1CC1")
-
-
-def pyg(module: str) -> Any:
-    """A module of PyG, whose import warns of torch's deprecations."""
-    with warnings.catch_warnings(action="ignore"):
-        return import_module(f"torch_geometric.{module}")
 
 
 def molecules(file: Path, rows: int = 60, more: str = "") -> str:

@@ -1,7 +1,6 @@
 """The graph networks agree with torch_geometric, in outputs and gradients."""
 
 import gc
-import warnings
 import weakref
 
 import pytest
@@ -12,15 +11,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.models.graph_layers import GatLayer, GcnLayer, GinLayer, GprLayer, SageLayer
 from p2pfl.learn.models.graph_matrices import SparseMatrix, adjacency_of, sparse_if_thin
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
+from tests.pyg import pyg
 
 NODES, BEFORE, AFTER = 30, 40, 5
-
-
-@pytest.fixture(scope="module")
-def pyg():
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # it uses parts of torch that are deprecated
-        return pytest.importorskip("torch_geometric.nn")
 
 
 def drawn(density=1.0):
@@ -30,37 +23,37 @@ def drawn(density=1.0):
     return torch.randn(NODES, BEFORE) * (torch.rand(NODES, BEFORE) < density), edges
 
 
-def twin(pyg, layer):
+def twin(layer):
     """The same function in torch_geometric, on the same parameters."""
     if isinstance(layer, GcnLayer):
-        other = pyg.GCNConv(BEFORE, AFTER)
+        other = pyg("nn").GCNConv(BEFORE, AFTER)
         del other.lin.weight
         other.lin.weight, other.bias = layer.weight.T, layer.bias
     elif isinstance(layer, SageLayer):
-        other = pyg.SAGEConv(BEFORE, AFTER)
+        other = pyg("nn").SAGEConv(BEFORE, AFTER)
         other.lin_l.weight, other.lin_l.bias = layer.neighbours.weight, layer.own.bias
         other.lin_r.weight = layer.own.weight
     elif isinstance(layer, GatLayer):
-        other = pyg.GATConv(BEFORE, AFTER)
+        other = pyg("nn").GATConv(BEFORE, AFTER)
         other.lin.weight, other.bias = layer.linear.weight, layer.bias
         del other.att_src, other.att_dst
         other.att_src, other.att_dst = layer.attention.weight.view(2, 1, 1, AFTER)
     elif isinstance(layer, GinLayer):
-        other = pyg.GINConv(nn.Sequential(layer.first, layer.norm, nn.ReLU(), layer.second))
+        other = pyg("nn").GINConv(nn.Sequential(layer.first, layer.norm, nn.ReLU(), layer.second))
     else:
-        return lambda x, edges: pyg.APPNP(10, 0.1)(layer.linear(x), edges)  # GPR-GNN starts as APPNP
+        return lambda x, edges: pyg("nn").APPNP(10, 0.1)(layer.linear(x), edges)  # GPR-GNN starts as APPNP
     return other
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("density", [1.0, 0.05])
 @pytest.mark.parametrize("kind", [GcnLayer, SageLayer, GatLayer, GinLayer, GprLayer])
-def test_layer_agrees_with_torch_geometric(pyg, kind, density):
+def test_layer_agrees_with_torch_geometric(kind, density):
     x, edges = drawn(density)
     layer = kind(BEFORE, AFTER)
     weights = [nn.init.normal_(weight) for name, weight in layer.named_parameters() if name != "gamma"]
     assert isinstance(sparse_if_thin(x), SparseMatrix) == (density < 1)
-    theirs = twin(pyg, layer)(x, edges)
+    theirs = twin(layer)(x, edges)
     ours = layer(sparse_if_thin(x), adjacency_of(edges, NODES))
     torch.testing.assert_close(ours, theirs, atol=1e-4, rtol=1e-4)
     pull = torch.randn_like(ours)
@@ -71,13 +64,13 @@ def test_layer_agrees_with_torch_geometric(pyg, kind, density):
 @pytest.mark.slow
 @pytest.mark.parametrize("pooling", ["mean", "sum", "max"])
 @pytest.mark.parametrize("name", GRAPH_NETWORKS)
-def test_whole_graphs_are_pooled_as_in_torch_geometric(pyg, name, pooling):
+def test_whole_graphs_are_pooled_as_in_torch_geometric(name, pooling):
     x, edges = drawn()
     batch = torch.arange(NODES) // 8
     network, seen = GRAPH_NETWORKS[name]((BEFORE,), 3, pooling=pooling).eval(), []
     network.encoder[-1].register_forward_hook(lambda layer, inputs, rows: seen.append(rows))
     outputs = network(x, edges, batch)
-    pool = getattr(pyg, f"global_{pooling.replace('sum', 'add')}_pool")
+    pool = getattr(pyg("nn"), f"global_{pooling.replace('sum', 'add')}_pool")
     torch.testing.assert_close(outputs, network.head(pool(seen[0], batch)))
     assert {key.partition(".")[0] for key in network.state_dict()} == {"input", "encoder", "head"}
 

@@ -122,7 +122,7 @@ class Archive(ABC):
     def _read(self, ended: EndedRun) -> Snapshot:
         last = ended.certificate
         if (snapshot := saved_snapshot(ended.journal, self.arrays(), last.state, {last.aggregate_hash})) is None:
-            raise CourseError("this node's copy of the result is damaged; start another member that has finished")
+            raise CourseError("this node's copy of the result is damaged; start another site that has finished")
         return snapshot
 
     def _free(self) -> None:

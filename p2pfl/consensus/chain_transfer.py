@@ -49,7 +49,7 @@ async def fetch_chain(ask: Callable[[ShowVoters], Awaitable[VotersShown]], round
             async with asyncio.timeout(_ANSWER_SECONDS):
                 shown = await ask(ShowVoters(changes[-1].round + 1 if changes else round))
         except TimeoutError:
-            raise LinkClosed("a member has not shown in time who has voted") from None
+            raise LinkClosed("a site has not shown in time who has voted") from None
         changes += shown.chain.changes
         if not shown.has_more:
             return VoterChain(tuple(changes), shown.chain.since)

@@ -161,7 +161,7 @@ class FinishableSum(MaskedSum):
             if self._inherited is None and self.aggregator.size != expected:
                 await fetch(holder)
         if self._inherited is None or not self.aggregator.survivors <= self.peers.keys():
-            raise AggregationAborted("the leader was lost, and no member has kept its sum")
+            raise AggregationAborted("the leader was lost, and no site has kept its sum")
 
     def _adopt(self, closed: ClosedSum | DecodedSum) -> None:
         """Put the aggregator into the state in which the last leader had closed the sum."""
@@ -282,7 +282,7 @@ class HoldingMember(MaskingMember, ABC):
             self.slicer.close_sum()
         with self._watched(peer.node, client.session.round):
             if closing.commitments.get(client.me) != client.commitment:
-                raise AggregationAborted("the closed sum has another commitment than this member has made")
+                raise AggregationAborted("the closed sum has another commitment than this site has made")
         if total is not None and client.stage < SessionStage.DECIDED:
             self._closed = ClosedSum(list(client.roster.adverts), client.roster.ranges, closing, total)
         return await self.reveal(Reveal(request.session, closing.survivors, closing.confirmations), peer)
@@ -302,7 +302,7 @@ class HoldingMember(MaskingMember, ABC):
         self._asked(peer, request.session)
         closed = self._closed
         if closed is None:
-            raise AggregationAborted("this member has not got that sum")
+            raise AggregationAborted("this site has not got that sum")
         if self._decoding is None:
             if request.words and [spec.shape for spec in closed.total.schema] != [(request.words,)]:
                 return SumShortened(closed.ranges)

@@ -142,11 +142,11 @@ class ProposedState:
         own = self.derivation.members
         if own:  # this node has held the sum and needs no witness for it, so it only counts their signatures
             if own != set(members):
-                return ["the members"]
+                return ["the sites"]
             is_witnessed = len(certificate.witnesses) >= testimony.needed
         else:
             is_witnessed = testimony.is_signed(self.node, certificate.witnesses, is_member)
-        return [] if is_witnessed else ["the signatures of the sum's members"]
+        return [] if is_witnessed else ["the signatures of the sum's sites"]
 
 
 class Keeper(Protocol):

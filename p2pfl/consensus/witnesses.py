@@ -101,10 +101,10 @@ async def collect_witnesses(
                     if len(signatures) == testimony.needed:
                         return signatures
     if not refusing:
-        raise TooFewWitnesses("too few members of the sum are left to check its result")
+        raise TooFewWitnesses("too few sites of the sum are left to check its result")
     node.emit(LeaderRefused(testimony.round + 1, tuple(sorted(refusing))))
     consensus.resign()
-    raise Deposed(f"the members of the sum get another result for round {testimony.round}")
+    raise Deposed(f"the sites of the sum get another result for round {testimony.round}")
 
 
 def _reachable(node: Node, consensus: ConsensusDriver, testimony: Testimony) -> list[Peer]:

@@ -77,7 +77,7 @@ def check_distinct(secrets: Collection[bytes | bytearray]) -> None:
     Distinct public keys do not ensure that: X25519 ignores their top bit, and an added point of low order.
     """
     if len(set(map(bytes, secrets))) < len(secrets):
-        raise AggregationAborted("two members of the list have the same key in different forms")
+        raise AggregationAborted("two sites of the list have the same key in different forms")
 
 
 def seal(secret: bytes, session: bytes, sender: str, receiver: str, plain: bytes) -> bytes:

@@ -136,7 +136,7 @@ class RecordBudget:
         return (
             f"the privacy budget is spent: the steps in {self._ledger.path} have an epsilon of {epsilon:.3g}, and "
             f"{limit.option} is {limit.epsilon:g}, so the optimizer makes no more steps, and this site adds nothing "
-            "more; raise that limit or, if other members or runs have charged it for other people's data, give each "
+            "more; raise that limit or, if other sites or runs have charged it for other people's data, give each "
             "data set its own name in RecordNoise(privacy_data=...), or for a job as ledger in site.toml"
         )
 

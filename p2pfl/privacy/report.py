@@ -12,7 +12,7 @@ __all__ = ["PrivacyReport", "report_of"]
 _VIEWS = {
     "cdp": "whoever receives the models, but not the server, which sees every update",
     "ldp": "everybody",
-    "ddp": "the server and all others, unless more clients drop out or collude than course.secagg allows for",
+    "ddp": "the server and all others, unless more sites drop out or collude than course.secagg allows for",
     "decor": "nodes that see all messages and share their knowledge, at most {colluders} of them",
 }
 _OF_SUMS = "whoever adds the sums and all others, unless {coalition} or more sites work together"

@@ -472,7 +472,7 @@ class Group:
     def __repr__(self) -> str:
         if not self._is_open:
             return "<Group, not entered>"
-        return f"<Group of {len(self.members)} members at step {self.step}>"
+        return f"<Group of {len(self.members)} sites at step {self.step}>"
 
 
 def _mean_call[TreeT](tree: TreeT, weight: float | None, name: str, bits: int) -> TreeCall[TreeT]:

@@ -70,7 +70,7 @@ def _weights(parts: Iterable[bytes]) -> list[float]:
     rows = [np.frombuffer(part, _COUNT) for part in parts]
     counts = np.sum(rows, axis=0, dtype=_COUNT)
     if counts.sum() != len(rows):
-        raise RemoteProtocolError("the masks on the counts of weights do not cancel; a member has sent invalid ones")
+        raise RemoteProtocolError("the masks on the counts of weights do not cancel; a site has sent invalid ones")
     classes = np.repeat(np.arange(_CLASSES), counts).tolist()
     return [_lower_end(each) for each in classes]
 
@@ -80,7 +80,7 @@ def split_off_cover(summands: Collection[bytes], *, has_counts: bool) -> tuple[l
     if not has_counts:
         return list(summands), None
     if len(set(map(len, summands))) > 1:
-        raise RemoteProtocolError("a member has not counted its weight, as a policy asks")
+        raise RemoteProtocolError("a site has not counted its weight, as a policy asks")
     extents = [each[:-COUNTS_BYTES] for each in summands]
     return extents, cover_of(each[-COUNTS_BYTES:] for each in summands)
 

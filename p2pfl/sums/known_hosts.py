@@ -16,7 +16,7 @@ __all__ = ["LIST_THE_HOSTS", "UNREACHED_SECONDS", "HostsUnverified", "KnownHosts
 
 UNREACHED_SECONDS = 600.0
 """A host that is out of reach for so long is taken to be lost. A restart is shorter, and is waited out."""
-LIST_THE_HOSTS = "give every member the addresses of all present hosts in peers, or their ids in allow"
+LIST_THE_HOSTS = "give every site the addresses of all present hosts in peers, or their ids in allow"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +28,8 @@ class HostsUnverified(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member falls back to trusting the leader: it knows the hosts of only {self.known} of the "
-            f"{self.members} members of its sum, so a leader that cheats could read its values; {LIST_THE_HOSTS}"
+            f"WARNING: this site falls back to trusting the leader: it knows the hosts of only {self.known} of the "
+            f"{self.members} sites of its sum, so a leader that cheats could read its values; {LIST_THE_HOSTS}"
         )
 
 
@@ -62,7 +62,7 @@ class KnownHosts:
         """Raise AggregationAborted unless it does. `may_fall_back`: whether its policy lets it trust the leader."""
         if not self.accepts(members) or (self.needs_trust(members) and not may_fall_back):
             raise AggregationAborted(
-                f"only {self.among(members)} of the {len(members)} members of the sum are hosts that this one knows, "
+                f"only {self.among(members)} of the {len(members)} sites of the sum are hosts that this one knows, "
                 f"so a leader that cheats could read its values; {LIST_THE_HOSTS}"
             )
 

@@ -105,7 +105,7 @@ class SiteMinimums:
                 raise AggregationAborted(f"this site adds only to a masked sum of at least {self.min_cohort} sites")
             return
         if strangers := tuple(peer for peer in peers if not self.admits(peer)):
-            raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
+            raise AggregationAborted("is on the list of sites, but is not admitted here", culprits=strangers)
         self.admit_contributors(peers)
         is_first = self.absences is None or not self.absences.stance.founders
         if self.needs_all_sites and is_first and (self.hosts is None or not self.hosts.are_exactly(peers)):
@@ -117,7 +117,7 @@ class SiteMinimums:
         """Raise AggregationAborted unless a session of the `listed` members may go on with only these."""
         needs_all = self.needs_all_sites if self.absences is None else self.absences.needs_whole_list(listed)
         if len(peers) < len(listed) and needs_all:
-            raise AggregationAborted("a member of the session is lost, and not all have consented to being left out")
+            raise AggregationAborted("a site of the session is lost, and not all have consented to being left out")
         self.admit_contributors(peers)
 
     def admit_contributors(self, peers: Collection[str]) -> None:
@@ -149,8 +149,8 @@ class SiteMinimums:
         share = most_share_beside(cover, weight)
         if share >= NEARLY_ALL:
             raise PolicyError(
-                f"weight is up to {share:.0%} of the total without the heaviest other member, which could nearly read "
-                "this member's value; pass a weight nearer to the others', or accept it with --accept unequal_sums",
+                f"weight is up to {share:.0%} of the total without the heaviest other site, which could nearly read "
+                "this site's value; pass a weight nearer to the others', or accept it with --accept unequal_sums",
                 ("unequal_sums",),
             )
 
@@ -165,9 +165,9 @@ class SiteMinimums:
         plan = roster.plan
         least = 0 if self.hosts is None else self.hosts.threshold(roster.peers, roster.session.terms.resilience)
         if plan.threshold < least:
-            raise AggregationAborted(f"{plan.threshold} shares could unmask this member, and this list needs {least}")
+            raise AggregationAborted(f"{plan.threshold} shares could unmask this site, and this list needs {least}")
         if not self.accepts(plan, server_holds=self._has_reader(roster.peers)):
             raise AggregationAborted(
-                f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "
+                f"{plan.threshold} of {plan.degree + 1} sites could unmask this site, but its min_threshold asks "
                 f"for more than {self.min_threshold:g} of them"
             )

@@ -24,7 +24,7 @@ class RangesTooSmall(Trouble):
     def __str__(self) -> str:
         return (
             "WARNING: the ranges of a masked sum are too small for this node's value, so it has sent noise and the sum "
-            "will fail; the leader or another member is faulty, or is trying to learn the value"
+            "will fail; the leader or another site is faulty, or is trying to learn the value"
         )
 
 

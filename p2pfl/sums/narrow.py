@@ -72,7 +72,7 @@ def too_few_bits(field: str, bits: int, members: int) -> str:
     """The sentence that refuses these bits for so many members; empty if they are enough."""
     if bits >= fewest_bits(members):
         return ""
-    return f"{field} is {bits}, which is too few for a sum of {members} members; use at least {fewest_bits(members)}"
+    return f"{field} is {bits}, which is too few for a sum of {members} sites; use at least {fewest_bits(members)}"
 
 
 @dataclass(frozen=True, slots=True)

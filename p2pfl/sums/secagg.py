@@ -223,15 +223,15 @@ class SessionRoster:
         self.peers: tuple[str, ...] = tuple(advert.peer for advert in self.adverts)
         if len(self.peers) > session.terms.most_clients:
             most = session.terms.most_clients
-            raise AggregationAborted(f"the list has {len(self.peers)} clients; the course allows at most {most}")
+            raise AggregationAborted(f"the list has {len(self.peers)} sites; the course allows at most {most}")
         if any(one >= other for one, other in pairwise(self.peers)):
-            raise AggregationAborted("the list of clients is not sorted by id, or has an id twice")
+            raise AggregationAborted("the list of sites is not sorted by id, or has an id twice")
         if verifies is not None:
             for advert in self.adverts:
                 advert.check(session, verifies)
         keys = [key for advert in self.adverts for key in advert.parts]
         if len(set(keys)) < len(keys):
-            raise AggregationAborted("two clients of the list have the same key")
+            raise AggregationAborted("two sites of the list have the same key")
         if not are_consistent(advert.claims for advert in self.adverts):
             raise AggregationAborted("the server has given the sites of this sum different models or pooled results")
         self.session = session
@@ -350,7 +350,7 @@ class SessionRoster:
         if any(one >= other for one, other in pairwise(indices)) or (
             indices and not 0 <= indices[0] <= indices[-1] < len(self)
         ):
-            raise AggregationAborted("the server sent an invalid set of clients")
+            raise AggregationAborted("the server sent an invalid set of sites")
         return frozenset(self.peers[index] for index in indices)
 
     def confirmation(self, survivors: Collection[str]) -> bytes:
@@ -358,7 +358,7 @@ class SessionRoster:
         return self.session.statement("confirm", self.sid, digest_of(survivors))
 
     def __repr__(self) -> str:
-        return f"<Roster of {len(self)} clients, {self.plan.threshold} of {self.plan.degree + 1} shares>"
+        return f"<Roster of {len(self)} sites, {self.plan.threshold} of {self.plan.degree + 1} shares>"
 
 
 def share_hash(share: bytes) -> bytes:

@@ -57,7 +57,7 @@ def plan(n: int, resilience: Resilience) -> ThresholdPlan:
     >>> plan(10, Resilience(0.05, 0.1, active=True))
     ThresholdPlan(degree=9, threshold=7)
     """
-    require(n >= 2, f"a secure aggregation of {n} clients hides nothing; more must take part")
+    require(n >= 2, f"a secure aggregation of {n} sites hides nothing; more must take part")
     if n > MOST_COMPLETE:
         return hypergeometric_plan(n, replace(resilience, active=True))
     if n >= _FEW:
@@ -147,5 +147,5 @@ def _infeasible(n: int, resilience: Resilience) -> str:
     which = " with consistency" if resilience.active else ""
     return (
         f"course.secagg.adversaries = {resilience.adversaries:g} and course.secagg.dropouts = {resilience.dropouts:g} "
-        f"are too much for {n} clients{which}; lower them, or use more clients"
+        f"are too much for {n} sites{which}; lower them, or use more sites"
     )

@@ -181,7 +181,7 @@ async def test_a_leader_takes_over_no_sum_that_nobody_has_and_no_result_of_anoth
     node = SimpleNamespace(id="leader", expect=lambda *specs: None)
     holder = Mock(id="holder")
     session = FinishableSum(node, play(3).server, [], ask)
-    with pytest.raises(AggregationAborted, match="no member has kept"):
+    with pytest.raises(AggregationAborted, match="no site has kept"):
         await session.take_over([])
     with pytest.raises(RemoteProtocolError, match="does not fit"):
         await session.take_over([holder], result_bytes=(4, None))

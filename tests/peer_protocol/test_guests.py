@@ -158,7 +158,7 @@ async def test_without_waiting_the_first_call_waits(run):
 @pytest.mark.smoke
 async def test_a_failed_admission_is_logged_and_raised_by_the_next_call(caplog):
     async with running("a") as nodes, Group(nodes["a"], peers=["a", "b"], wait=False) as group:
-        await until(lambda: "cannot become a member" in caplog.text)
+        await until(lambda: "cannot join the group" in caplog.text)
         with pytest.raises(ConfigError, match="peers has two hosts"):
             await group.sum(1)
 

@@ -120,7 +120,7 @@ def test_too_few_bits_are_refused_with_the_least_that_works():
     async def program(group, number):
         model = await group.start_from(np.zeros((64, 64), np.float32))
         await asyncio.sleep(20)
-        with pytest.raises(ConfigError, match=r"bits is 4.* 9 members.* at least 5"):
+        with pytest.raises(ConfigError, match=r"bits is 4.* 9 sites.* at least 5"):
             await group.average(model + 1, weight=1, bits=4)
         await asyncio.sleep(20)
         return (await group.average(model + 1, weight=1, bits=5)).mean()

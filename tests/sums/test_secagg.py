@@ -47,7 +47,7 @@ def test_sets_as_numbers_and_back() -> None:
     assert found.chosen(found.indices(found.peers[1:3])) == frozenset(found.peers[1:3])
     assert found.indices([found.peers[3], found.peers[0]]) == [0, 3]
     for wrong in ([1, 0], [0, 0], [-1], [5]):
-        with pytest.raises(AggregationAborted, match="invalid set of clients"):
+        with pytest.raises(AggregationAborted, match="invalid set of sites"):
             found.chosen(wrong)
     assert len({found.confirmation(found.peers), found.confirmation(found.peers[1:])}) == 2
     assert repr(found) == "<Roster of 5 clients, 4 of 5 shares>"
@@ -55,7 +55,7 @@ def test_sets_as_numbers_and_back() -> None:
 
 def test_more_than_the_course_has_are_too_many() -> None:
     session = play(6, most=5)
-    with pytest.raises(AggregationAborted, match="the list has 6 clients; the course allows at most"):
+    with pytest.raises(AggregationAborted, match="the list has 6 sites; the course allows at most"):
         session.advertise()
 
 

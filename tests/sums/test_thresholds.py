@@ -27,7 +27,7 @@ def test_googles_rows(n: int, adversaries: float, dropouts: float, active: bool,
     [(1000, 0.33, 0.33, True), (100, 0.5, 0.45, False), (100, 0.1, 0.45, True), (100, 0.9, 0.1, False)],
 )
 def test_what_nobody_can_bear(n: int, adversaries: float, dropouts: float, active: bool) -> None:
-    with pytest.raises(ConfigError, match=f"are too much for {n} clients"):
+    with pytest.raises(ConfigError, match=f"are too much for {n} sites"):
         plan(n, Resilience(adversaries, dropouts, active))
 
 
@@ -54,9 +54,9 @@ def test_it_takes_more_than_half_of_the_neighbours_to_unmask_a_client(n: int, dr
 
 def test_few_clients_of_whom_many_are_adversaries() -> None:
     assert plan(10, Resilience(0.4, 0.0, active=True)) == ThresholdPlan(9, 8)
-    with pytest.raises(ConfigError, match="too much for 10 clients with consistency"):
+    with pytest.raises(ConfigError, match="too much for 10 sites with consistency"):
         plan(10, Resilience(0.9, 0.0, active=True))
-    with pytest.raises(ConfigError, match="of 1 clients hides nothing"):
+    with pytest.raises(ConfigError, match="of 1 sites hides nothing"):
         plan(1, Resilience(0.0, 0.0, active=True))
 
 

@@ -231,7 +231,7 @@ class Founder:
             """Answer the first client's description: with another draft if the sites pool, else with the course."""
             if (first.pools or first.only_classes) and may_pool(config, len(holders)):
                 return replace(draft.describing(first.kind), only_classes=first.only_classes).signed(signer)
-            return await finish(replace(first.kind, class_values=False, image_scale=""), "the first client")
+            return await finish(replace(first.kind, class_values=False, image_scale=""), "the first site")
 
         await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
         signed = told.signed(signer)
@@ -245,7 +245,7 @@ class Founder:
             first = await first_of_client(self.node, collected, partial(_named_or_asked, config), self.display.line)
             if first is not None:
                 setup = await self.opener.bare(config, seat, first)
-                drafts.course = await finish(DataSchema(), "the first client", setup)
+                drafts.course = await finish(DataSchema(), "the first site", setup)
             if enrolled is not None:  # `finish` has run, above or in `adopt`
                 return enrolled
 
@@ -379,7 +379,7 @@ def _named_or_asked(config: Config[Any]) -> FirstModel | None:
     """
     first = _named_model(config)
     seat = holders_of(config)[0]
-    unnamed = f"model.start is set, but the model comes from the client in seat {seat}; load them there"
+    unnamed = f"model.start is set, but the model comes from the site in seat {seat}; load them there"
     require(first is not None or not config.model.start, unnamed)
     return first
 

@@ -77,7 +77,7 @@ class LostRun:
                 if living is not None:
                     with suppress(JournalError):  # then the next start waits to be dialled again
                         kept.folder.mark(with_addresses(node, kept.mark))
-                    return RunReplaced("the members go on with a run of which this node has lost the folder")
+                    return RunReplaced("the sites go on with a run of which this node has lost the folder")
             await change_by(node, looked, asyncio.get_running_loop().time() + _RETRY_SECONDS)
 
     async def _ask_peers(self) -> LivingRun | None:
@@ -108,7 +108,7 @@ class LostRun:
     async def restore(self, living: LivingRun) -> None:
         """Make a folder from which this node resumes the living run. Raises UserError and JournalError."""
         node, options, course = self._node, self._options, living.course
-        self._founder.display.line("the members go on with a run that this node has begun; it joins them again")
+        self._founder.display.line("the sites go on with a run that this node has begun; it joins them again")
         appoint_managers(node, course.hub, course.text, course.run)
         seat, grant = await self._seat_in(living)
         if (empty := begun(options, node.id, hash_in_run(options, node.id, self._config))) is not None:

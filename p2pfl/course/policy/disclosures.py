@@ -194,7 +194,7 @@ DISCLOSURES = (
     Disclosure(
         "The total weight of a masked sum, and a bound on each of its tensors",
         "server",
-        "the members of the sum",
+        "the sites of the sum",
         (Reveals.RANGES,),
         _ranges,
     ),
@@ -225,8 +225,8 @@ DISCLOSURES = (
         (Reveals.ROW_COUNTS,),
         _row_counts,
     ),
-    Disclosure("The embeddings of single rows", "trainer", "the server and all other clients", (), _embeddings),
-    Disclosure("Its model's summaries of public texts", "trainer", "the server and other clients", (), _summaries),
+    Disclosure("The embeddings of single rows", "trainer", "the server and all other sites", (), _embeddings),
+    Disclosure("Its model's summaries of public texts", "trainer", "the server and other sites", (), _summaries),
     Disclosure("The hash and the weight of each update", "node", "every node", (Reveals.DIGESTS,), _digests),
     Disclosure(
         "The names of its columns, and the shape of an example", "first", "every node", (Reveals.DESCRIPTION,), _of_rows
@@ -271,7 +271,7 @@ DISCLOSURES = (
     Disclosure(
         "A generator of nodes like its own, embeddings of single nodes, and gradients that can show their features",
         "trainer",
-        "the server, and through it every other client; each gets only the sum of the gradients for its own generator",
+        "the server, and through it every other site; each gets only the sum of the gradients for its own generator",
         (),
         lambda terms: "in the first rounds" if terms.entry.sends == "generators" else "",
     ),

@@ -109,12 +109,12 @@ _BY_RESULT: Mapping[Result, RowExposure] = {
 _BY_MESSAGE = {
     "embeddings": RowExposure(
         "totals",
-        "the server and all other clients get embeddings of single rows, and can test which rows they are of",
+        "the server and all other sites get embeddings of single rows, and can test which rows they are of",
         "for fedavg",
     ),
     "generators": RowExposure(
         "totals",
-        "the server and all clients get embeddings of single rows, and can send a generator whose gradient shows their "
+        "the server and all sites get embeddings of single rows, and can send a generator whose gradient shows their "
         "features",
         "for fedavg",
     ),

@@ -17,17 +17,17 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 __all__ = ["who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
-_LISTED = "If it cheats, this holds only for clients with an allow list."
+_LISTED = "If it cheats, this holds only for sites with an allow list."
 _CHOSEN = "A leader that cheats can pick a sum with only two others, and then needs one helper; see min_cohort."
 _INVITED = "Whoever takes several seats, as the author of the invitations can, counts as several peers."
 _SUMS = {
     "secagg": (
-        "{who} gets only sums of {least} or more, as long as it keeps to the protocol and few clients help it. "
+        "{who} gets only sums of {least} or more, as long as it keeps to the protocol and few sites help it. "
         "If it cheats, it can unmask one."
     ),
-    "secagg+consistency": "{who} gets only sums of {least} or more, as long as few clients help it. {cheating}",
-    "additive": "{who} gets only the sum, unless all clients but one help it. {cheating}",
-    "threshold": "{who} gets only the sum, unless more than two thirds of the clients help it. {cheating}",
+    "secagg+consistency": "{who} gets only sums of {least} or more, as long as few sites help it. {cheating}",
+    "additive": "{who} gets only the sum, unless all sites but one help it. {cheating}",
+    "threshold": "{who} gets only the sum, unless more than two thirds of the sites help it. {cheating}",
     "secagg-hood": "Each neighbour gets only sums of 3 or more, as long as it keeps to the protocol and {colluders}.",
 }
 
@@ -35,7 +35,7 @@ _SUMS = {
 def _of_all(terms: Terms) -> PrivacyAnswer:
     """The answer for an algorithm that can pass an update on to all nodes."""
     if terms.entry.tunes:
-        return PrivacyAnswer("The server and all clients", "They get no model, but learn which settings suit its data.")
+        return PrivacyAnswer("The server and all sites", "They get no model, but learn which settings suit its data.")
     return PrivacyAnswer("Its neighbours, or all nodes", f"With compression or fragments, all get it. {_GUESSED}")
 
 
@@ -78,7 +78,7 @@ def declared_readers(terms: Terms) -> PrivacyAnswer:
     """The answer for a method that sends other numbers about rows than a trained model."""
     exposure = DECLARED[terms.algorithm]
     if terms.family != "vertical":
-        return PrivacyAnswer("The server and all clients", f"{as_sentence(exposure.sentence)} {_GUESSED}")
+        return PrivacyAnswer("The server and all sites", f"{as_sentence(exposure.sentence)} {_GUESSED}")
     who = "Seat 0" if exposure.spares_hub or terms.sends_bins or not exposure.is_honest else "The other parties"
     noise = " The ranges have noise." * bool(terms.sends_bins and terms.settings.column_epsilon)
     return PrivacyAnswer(f"{who}, in part", as_sentence(exposure.sentence) + noise)

@@ -228,7 +228,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
     if terms.inequality and not (policy.unequal_sums or noise_suffices(policy, terms, site)):
         yield Breach(
             "unequal_sums",
-            f"{terms.inequality} makes the members of a masked sum train differently, so a sum can be nearly this "
+            f"{terms.inequality} makes the sites of a masked sum train differently, so a sum can be nearly this "
             f"site's own update; ask the hub to remove it, or allow it with {site.option('unequal_sums')}",
         )
 

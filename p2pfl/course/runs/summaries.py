@@ -80,7 +80,7 @@ class Result:
         job = fetched_script(path)  # one without a round still tells why it has ended
         if not rows and not may_be_empty and job is None and "result_hash" not in report:
             if report:
-                raise ConfigError(f"{path} has ended without recording a round, as clients do; use the server's folder")
+                raise ConfigError(f"{path} has ended without recording a round, as sites do; use the server's folder")
             raise ConfigError(f"{path} has no round yet; wait until its first round has ended")
         config = object_of(path / "course.json")
         kind = CourseShape(config).algorithm

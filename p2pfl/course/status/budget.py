@@ -117,7 +117,7 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
     elif budget.round < facts.rounds and budget.steps:
         enough = budget.limit is not None and account.owner
         answer += f", enough for all {facts.rounds} rounds" if enough else f", and {budget.steps[-1]:.2f} in the end"
-    whose = "" if account.owner else " This run only: what clients have spent before is not known here."
+    whose = "" if account.owner else " This run only: what sites have spent before is not known here."
     unit = f", for each {'person' if account.person else 'example'}" if account.plan.spec.per_example else ""
     if any(charge.person != account.person for charge in account.ledger.charges):
         unit = ". It is the sum of runs with different units, and a guarantee for none of them"

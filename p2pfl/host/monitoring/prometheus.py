@@ -255,12 +255,12 @@ def _of_group(status: NodeStatus, group: GroupSummary) -> Iterator[Metric]:
     yield Gauge("p2pfl_group_step", "The number of the group's sums and means.", group.step)
     yield Gauge("p2pfl_group_awaited", "Hosts that hold up the others.", len(group.waits_for))
     if status.peers is not None and group.is_member:
-        yield Gauge("p2pfl_group_members", "This member and those that are linked with it.", status.peers.alive)
+        yield Gauge("p2pfl_group_members", "This site and those that are linked with it.", status.peers.alive)
         yield Gauge(
-            "p2pfl_group_may_fail", "Further members that may fail; negative if too many have.", status.peers.may_fail
+            "p2pfl_group_may_fail", "Further sites that may fail; negative if too many have.", status.peers.may_fail
         )
         yield Gauge("p2pfl_group_leader_seat", "The seat of the leader; no sample without one.", status.peers.leader)
-    awaited = Gauge("p2pfl_group_peer_awaited", "1 for a member that holds up the others.", labels=["peer"])
+    awaited = Gauge("p2pfl_group_peer_awaited", "1 for a site that holds up the others.", labels=["peer"])
     for member in status.members:
         if member.awaited and member.id and 0 <= member.seat <= MAX_PEERS:
             awaited.add_metric([member.id], 1)

@@ -364,11 +364,11 @@ class Commits:
         """Words for what is wrong with a new result itself; see "What a voter checks" in docs/reference/protocol.md."""
         members = self.ids_in(result)
         if len(members) != len(result.seats):  # it names a seat that nobody has
-            return ["the members"]
+            return ["the sites"]
         # A derivation has members only if this node has made the result from the masked sum that it holds.
         derivation = proposed.derivation
         if derivation.members and derivation.members != members:
-            return ["the members"]
+            return ["the sites"]
         if derivation.members and derivation.purpose != result.call:
             return ["the call"]
         if result.call.is_start:

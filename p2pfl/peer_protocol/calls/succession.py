@@ -52,7 +52,7 @@ def wrong_in_facts(base: GroupState, result: StepResult, run: str, content_hash:
     if before is None and TreeLayout.parse(result.layout).digest != call.layout:
         wrong.append("the layout")
     if result.seats != tuple(sorted(set(result.seats))) or not result.seats or (call.is_start and result.seats[1:]):
-        wrong.append("the members")
+        wrong.append("the sites")
     loop = result.loop
     if call.operation == "rounds" and loop is not None and loop != Loop(loop.terms, run, content_hash):
         wrong.append("the loop")

@@ -56,7 +56,7 @@ class RoundChecks:
             return wrong
         updates = 0 if base is None else base.manifest.values.get("updates", proposed.round)
         if values.get("updates") != int(updates) + len(certificate.contributions):
-            return ["the members"]
+            return ["the sites"]
         wrong = await self._wrong_in_sum(proposed, certificate)
         if not wrong and proposed.peer is not None:
             self.note_begun(proposed.round + 1, certificate.term, proposed.peer)
@@ -70,7 +70,7 @@ class RoundChecks:
         members = {each.peer for each in contributions}
         are_distinct = len(members) == len({each.seat for each in contributions}) == len(contributions)
         if not are_distinct or (step is not None and step.count != len(contributions)):
-            return ["the members"]
+            return ["the sites"]
         is_begun_here = proposed.peer is not None and self._begun == (
             proposed.round, certificate.term, proposed.peer.active,
         )  # fmt: skip
@@ -81,7 +81,7 @@ class RoundChecks:
         if step is None:
             return ["the step"] if is_begun_here else []
         if not self._names_contributions(step, certificate):
-            return ["the members"]
+            return ["the sites"]
         if is_begun_here and proposed.base is not None and not self._is_derived(proposed):
             raise StateRefused("its sum is not available")  # no warning: it is freed as soon as a quorum has signed
         return []

@@ -290,7 +290,7 @@ class TrainingPeer:
             held = self._client.held_total(recipe, self._parts.strategy.up.numel)
         if held is not None:
             if (step.round, step.count) != (held.round, len(held.members)):
-                return None, Derivation(wrong=("the round or the members",))
+                return None, Derivation(wrong=("the round or the sites",))
             if held.wrong:
                 return None, Derivation(wrong=tuple(held.wrong))
             derivation = Derivation(is_from_sum=True, members=held.members)

@@ -117,12 +117,12 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
         """Always refuses: the answer would be the update in the clear."""
-        raise await self._refusal(peer, request.round, "the server asked for this client's update in the clear")
+        raise await self._refusal(peer, request.round, "the server asked for this site's update in the clear")
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         """Always refuses: a score reveals something about the examples."""
-        raise await self._refusal(peer, request.round, "the server asked for this client's score in the clear")
+        raise await self._refusal(peer, request.round, "the server asked for this site's score in the clear")
 
     async def _refusal(self, peer: Peer, round: int, what: str) -> AggregationAborted:
         """Report a forbidden request of the leader, and return the error for it."""

@@ -394,7 +394,7 @@ class SecureAggregation[AggregatorT: ListKeeper](Aggregation):
         has_repeats = any(keys.is_repeat for keys in joined.values())
         if refusals and (has_repeats or not joined):  # the others' updates may be in that sum too
             if have_all_repeated:
-                raise AggregationAborted("clients have made the same updates as from an earlier model")
+                raise AggregationAborted("sites have made the same updates as from an earlier model")
             raise AggregationAborted("a sum from this model has been revealed before")
         for peer in refusals:
             reason = _IGNORES_MODEL if seat_of(peer) in self._repeaters else _HAS_REVEALED

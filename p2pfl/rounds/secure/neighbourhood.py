@@ -513,7 +513,7 @@ class SummingMixer(Stepping):
     async def _encoded(self, node: Node, pledge: _Pledge, ranges: bytes) -> Words:
         encoding, addend = pledge.encoding, pledge.addend
         if not (pledge.measured.extents <= encoding.tree.ranges(ranges)).all():
-            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+            raise AggregationAborted("the ranges of the sum are too small for this site's own vector")
         clipped, excess = await offload(self._numel if encoding.clip else 0, encoding.clipping, addend, ranges)
         self._cuts.clipping(node, pledge.round, encoding.clip, excess)
         label = self._label(encoding, ranges)

@@ -62,7 +62,7 @@ class PledgedUpdate:
         clipped, noise = 0.0, b""
         if isinstance(way, UpdateEncoding):
             if self._extents is None:
-                raise AggregationAborted("the ranges of the sum were found without this client")
+                raise AggregationAborted("the ranges of the sum were found without this site")
             admit_update(self.node, self.minimums, given.weight, self.cover)
             clipped, excess = await offload(context.work if way.clip else 0, way.clipping, given.addend, ranges)
             self.cuts.clipping(self.node, round, way.clip, excess)

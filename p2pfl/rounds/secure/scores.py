@@ -73,7 +73,7 @@ class HiddenRating:
     def masked(self, adverts: Sequence[SignedKey], floors: SiteMinimums) -> MaskedSummand:
         """The totals under the masks of this list. Raises AggregationAborted unless it is allowed."""
         if len(adverts) > self._sites:
-            raise AggregationAborted(f"a sum of metrics has at most {self._sites} clients, not {len(adverts)}")
+            raise AggregationAborted(f"a sum of metrics has at most {self._sites} sites, not {len(adverts)}")
         floors.admit([advert.peer for advert in adverts], rows=self._rows)
         self._masks.join(adverts)
         return MaskedSummand(self._words.layout, bulk(self._masks.masked(self._words, 0, b"")))
@@ -100,7 +100,7 @@ class HiddenScores:
         fewest = min(minimums.min_cohort, len(seats) // 2)  # clients that never train are fewer than those that do
         minimums = replace(minimums, min_cohort=max(fewest, self._site_minimums.min_cohort))
         if 0 < request.asked < minimums.min_cohort:
-            raise AggregationAborted(f"{request.asked} clients are asked, but this one asks for {minimums.min_cohort}")
+            raise AggregationAborted(f"{request.asked} sites are asked, but this one asks for {minimums.min_cohort}")
         self._record.begin(minimums.sessions_per_hour)
         served = await self._learner.digest(await self._outbox.read(request.params))
         model = served + await self._personal_digest()
@@ -124,15 +124,13 @@ class HiddenScores:
     def masked(self, adverts: Sequence[SignedKey]) -> MaskedSummand:
         """The totals of the last evaluation, for the sum of this list. Raises AggregationAborted."""
         if self._rating is None:
-            raise AggregationAborted("this client has not evaluated the model")
+            raise AggregationAborted("this site has not evaluated the model")
         summand = self._rating.masked(adverts, self.minimums)
         members = hashlib.sha256(" ".join(advert.peer for advert in adverts).encode()).hexdigest()
         if self._record.use(self._model):
             self._record.use(f"{self._model} {members}")
         elif not self._record.is_used(f"{self._model} {members}"):
-            raise AggregationAborted(
-                "this client has already added its metrics of this model to a sum of other members"
-            )
+            raise AggregationAborted("this site has already added its metrics of this model to a sum of other sites")
         return summand
 
 
@@ -143,5 +141,5 @@ def mean_rating(answers: Iterable[MaskedSummand], names: Iterable[str]) -> Ratin
         words.add(bytes_of(answer.words))
     total = words.total()
     if (rows := int(total.counts[_EXAMPLES][0])) <= 0:
-        raise ValueError("the clients have evaluated no examples")
+        raise ValueError("the sites have evaluated no examples")
     return Rating({name: float(each / rows) for name, (each,) in total.reals.items() if abs(each) < _LARGEST}, rows)

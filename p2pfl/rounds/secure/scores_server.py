@@ -27,7 +27,7 @@ class MetricsMissing(Trouble):
     reason: str
 
     def __str__(self) -> str:
-        return f"round {self.round} has no metrics of clients: {self.reason}"
+        return f"round {self.round} has no metrics of sites: {self.reason}"
 
 
 class MaskedScores:
@@ -59,7 +59,7 @@ class MaskedScores:
         adverts = [SignedKey(peer_id, key.key, key.signature) for peer_id, key in sorted(keys.items())]
         summands = await self._ask(node, members, AddMetrics(adverts), request.round)
         if len(summands) < len(members):  # a second sum without the others would show them, if they are only late
-            raise AggregationAborted(f"only {len(summands)} of the {len(members)} clients in their sum have answered")
+            raise AggregationAborted(f"only {len(summands)} of the {len(members)} sites in their sum have answered")
         return mean_rating(summands.values(), self._clients.learner.metrics.names)
 
     async def _ask[ReplyT: Message](
@@ -75,4 +75,4 @@ class MaskedScores:
 
 def _require_enough(clients: int) -> None:
     if clients < FEWEST_MASKED:
-        raise AggregationAborted(f"their masked sum needs {FEWEST_MASKED} clients, and only {clients} can take part")
+        raise AggregationAborted(f"their masked sum needs {FEWEST_MASKED} sites, and only {clients} can take part")

@@ -272,9 +272,9 @@ def _evaluators(context: SeatContext, seats: tuple[int, ...]) -> tuple[int, ...]
     if context.settings.evaluate not in ("clients", "both"):
         return ()
     unseen = unseen_seats(seats, context.settings.rules, context.seed)
-    few = f"course.unseen gives {len(unseen)} clients, but a sum of their metrics needs {FEWEST_MASKED}; raise it"
+    few = f"course.unseen gives {len(unseen)} sites, but a sum of their metrics needs {FEWEST_MASKED}; raise it"
     require(not 0 < len(unseen) < FEWEST_MASKED, few)
-    many = f"course.evaluate asks {len(seats)} clients, but a masked sum has at most {_MAX_CLIENTS}; set it to 'server'"
+    many = f"course.evaluate asks {len(seats)} sites, but a masked sum has at most {_MAX_CLIENTS}; set it to 'server'"
     require(len(seats) <= _MAX_CLIENTS, many)
     return tuple(seat for seat in seats if (seat in unseen) == (context.seat in unseen))
 
@@ -304,7 +304,7 @@ def _check_opening(check: Callable[[int], None], clients: int, least: int, nodes
                 continue
             also = f" --topology.n {least + more}" if least + more > nodes else ""
             raise ConfigError(
-                f"topology.least is {least}, which gives too few clients for a masked sum; "
+                f"topology.least is {least}, which gives too few sites for a masked sum; "
                 f"add --topology.least {least + more}{also}"
             ) from error
         raise
@@ -317,13 +317,13 @@ def _check_size(rules: RoundRules, resilience: Resilience, most: int, setting: s
     who = "a round" if groups == 1 else "a group"
     require(
         enough >= FEWEST_MASKED,
-        f"{who} can finish with {enough} clients; secure aggregation needs at least {FEWEST_MASKED}; raise "
+        f"{who} can finish with {enough} sites; secure aggregation needs at least {FEWEST_MASKED}; raise "
         f"topology.{setting} (it counts the server too), course.fraction or course.quorum, or lower "
-        "course.robust.groups; with course.server_trains, the server counts as a client",
+        "course.robust.groups; with course.server_trains, the server counts as a site",
     )
     require(
         asked <= most,
-        f"{who} asks {asked} clients; secure aggregation allows at most {most}; lower course.fraction",
+        f"{who} asks {asked} sites; secure aggregation allows at most {most}; lower course.fraction",
     )
     for count in (asked, enough):
         plan(count, resilience)

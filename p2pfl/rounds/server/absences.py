@@ -28,7 +28,7 @@ class RoundRepeated(Event):
     updates: int
 
     def __str__(self) -> str:
-        return f"round {self.round} lost too many clients after {self.updates} updates; it is repeated when they return"
+        return f"round {self.round} lost too many sites after {self.updates} updates; it is repeated when they return"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class MinimumLowered(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"course.min_clients is {self.min_clients}, but too many clients are gone for good; rounds go on with the "
+            f"course.min_clients is {self.min_clients}, but too many sites are gone for good; rounds go on with the "
             f"remaining {self.left}"
         )
 

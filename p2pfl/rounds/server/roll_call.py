@@ -93,4 +93,4 @@ class RollCall(Absences):
         return max(0, least - len(self._note(node)) + returned)
 
     def _missing(self, node: Node, lacking: int) -> str:
-        return f"{lacking} more client{'s' * (lacking > 1)}"
+        return f"{lacking} more site{'s' * (lacking > 1)}"

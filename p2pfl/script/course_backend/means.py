@@ -305,7 +305,7 @@ class MeanBook(StoredMeans):
         entry = report.entry
         is_edge = entry.maker == self._meeting.seat_of(peer) and entry.maker in self._course.coordinators
         if self._meeting.seat or not is_edge or not set(entry.seats) <= set(self._tree.children(entry.maker)):
-            raise RemoteProtocolError("only an edge server reports means, and only those of its own clients")
+            raise RemoteProtocolError("only an edge server reports means, and only those of its own sites")
         await self._write(entry)
         return NewsTaken()
 

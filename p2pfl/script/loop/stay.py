@@ -272,7 +272,7 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         if error is None:
             self._roles.start()
         elif not self._waiting:
-            log.error("this node cannot become a member of the group: %s", error)
+            log.error("this node cannot join the group: %s", error)
 
     async def admitted(self) -> ProgramT:
         """Wait until this node is a member. Raises the error that prevents it."""

@@ -64,7 +64,7 @@ class OutliersWithdrawn(AggregationAborted):
     """These members have not masked. The rest must begin again, since they have rounded for the outliers' ranges."""
 
     def __init__(self, members: Collection[Peer]) -> None:
-        super().__init__("a member has withdrawn as an outlier")
+        super().__init__("a site has withdrawn as an outlier")
         self.members = members
 
 
@@ -150,7 +150,7 @@ class SumSession[AggregatorT: ListKeeper]:
             self.check_whole(summands)
             members = list(summands)  # their masks cancel only without the lost ones
             summands.clear()
-        raise AggregationAborted(f"only {len(members)} members have measured; {roster.plan.threshold} are needed")
+        raise AggregationAborted(f"only {len(members)} sites have measured; {roster.plan.threshold} are needed")
 
     def _add_extents(self, summands: Collection[bytes]) -> None:
         """Add the masked extents of all members, which gives the ranges and the cover."""
@@ -171,7 +171,7 @@ class SumSession[AggregatorT: ListKeeper]:
         self.check_size(len(self.survivors))
         lost = len(self._counted) - len(self.survivors)
         if lost > 0 and may_expose(self._counted, lost):
-            raise AggregationAborted("members were lost whose weight may have hidden another, as a policy demands")
+            raise AggregationAborted("sites were lost whose weight may have hidden another, as a policy demands")
 
 
 class MaskedSum(SumSession[Aggregator]):

@@ -47,7 +47,7 @@ class Splitter(Party):
     def join(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> None:
         if len(adverts) > MAX_CLIENTS:
             count = len(adverts)
-            raise AggregationAborted(f"the list has {count} clients; additive sharing allows at most {MAX_CLIENTS}")
+            raise AggregationAborted(f"the list has {count} sites; additive sharing allows at most {MAX_CLIENTS}")
         super().join(adverts, threshold)
 
     def splitting(self, words: Words) -> Iterator[bytes]:
@@ -79,7 +79,7 @@ class Splitter(Party):
         self._advance(SessionStage.MASKED, SessionStage.DECIDED)
         givers = self._givers(dealers)
         if self._held is None or len(sealed) != len(givers):
-            raise AggregationAborted("the shares received do not match the list of clients that have shared")
+            raise AggregationAborted("the shares received do not match the list of sites that have shared")
         for other, each in zip(givers, sealed, strict=True):
             try:
                 share = open_sealed(self._agreed(other), self.roster.sum_id, other, self.me, bytes(each))
@@ -93,7 +93,7 @@ class Splitter(Party):
     def _givers(self, dealers: Sequence[int]) -> tuple[str, ...]:
         """The other clients that have shared. Here all must have."""
         if len(self.roster.chosen(dealers)) < len(self.roster):
-            raise AggregationAborted("some clients of the list have not sent shares")
+            raise AggregationAborted("some sites of the list have not sent shares")
         return self.others
 
     def _add(self, held: Words, share: Words) -> None:

@@ -55,7 +55,7 @@ class ListedClient(ABC):
     def roster(self) -> SessionRoster:
         """The list of clients. Raises AggregationAborted before it has arrived."""
         if self._roster is None:
-            raise AggregationAborted("there is no list of clients yet")
+            raise AggregationAborted("there is no list of sites yet")
         return self._roster
 
     @property
@@ -85,7 +85,7 @@ class ListedClient(ABC):
         chosen = roster.chosen(members)
         partners = [peer for peer in self._partners() if peer in chosen]
         if self.me not in chosen or len(partners) + 1 < roster.plan.threshold:
-            raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
+            raise AggregationAborted(f"the ranges are asked of {len(chosen)} sites, which is too few to hide ours")
         self._floors.admit_part(chosen, roster.peers)
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
@@ -127,7 +127,7 @@ class ListedClient(ABC):
         """Check the whole list. Raises AggregationAborted."""
         roster = SessionRoster(self.session, adverts, self._signer.verifies, threshold)
         if self.me not in roster or roster[self.me] != self.advert:
-            raise AggregationAborted("the list of clients does not have our own entry as we signed it")
+            raise AggregationAborted("the list of sites does not have our own entry as we signed it")
         self._floors.check(roster)
         self._roster = roster
         return roster
@@ -156,7 +156,7 @@ class ListKeeper:
     def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
         """Accept a client's keys."""
         if advert.peer != peer:
-            raise AggregationAborted("has sent another client's keys", culprits=(peer,))
+            raise AggregationAborted("has sent another site's keys", culprits=(peer,))
         advert.check(self.session, self._verifies)
         self._adverts[peer] = advert
 
@@ -174,5 +174,5 @@ class ListKeeper:
         threshold = self.roster.plan.threshold
         if len(peers) < threshold:
             raise AggregationAborted(
-                f"only {len(peers)} members {what}; {threshold} are needed in a sum that began with {len(self.roster)}"
+                f"only {len(peers)} sites {what}; {threshold} are needed in a sum that began with {len(self.roster)}"
             )

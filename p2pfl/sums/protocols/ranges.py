@@ -148,10 +148,10 @@ def total_ranges(summands: Iterable[bytes], count: int) -> bytes:
             words.add(summand[: words.nbytes])
         tags = np.stack([np.frombuffer(summand[words.nbytes :], _TAG) for summand in summands])
     except ValueError as error:
-        raise RemoteProtocolError("a member has sent extents of the wrong size") from error
+        raise RemoteProtocolError("a site has sent extents of the wrong size") from error
     ranges = np.array(words.total().reals[_NAME], dtype=np.float64)
     if not ((ranges >= 0) & (ranges < _LARGEST_RANGE)).all():
-        raise RemoteProtocolError("the masks on the ranges of the sum do not cancel; a member has sent invalid ones")
+        raise RemoteProtocolError("the masks on the ranges of the sum do not cancel; a site has sent invalid ones")
     return packed_ranges(np.append(ranges, np.bitwise_xor.reduce(tags) != 0))
 
 

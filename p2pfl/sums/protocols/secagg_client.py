@@ -187,7 +187,7 @@ class Client(ListedClient):
         # A group of peers needs none, because its threshold is too high for a leader to use two sets.
         if self.session.terms.resilience.active:
             if chosen != self._survivors:
-                raise AggregationAborted("we are asked to reveal for another set of clients than we have confirmed")
+                raise AggregationAborted("we are asked to reveal for another set of sites than we have confirmed")
             statement = roster.confirmation(chosen)
             threshold = roster.plan.threshold
             signed = [peer for peer in roster.holders(self.me) if peer in chosen and peer in confirmations]
@@ -262,7 +262,7 @@ class Client(ListedClient):
         if self.me not in chosen:
             raise AggregationAborted("we have sent our vector, but are reported as lost")
         if not chosen <= self._sharers:
-            raise AggregationAborted("a client is reported to have sent a vector, but it has not shared its seeds")
+            raise AggregationAborted("a site is reported to have sent a vector, but it has not shared its seeds")
         self._enough(chosen, "have sent a vector")
         self.roster.check_sum(chosen)
         return chosen

@@ -159,7 +159,7 @@ class Aggregator(ListKeeper):
         from its digest.
         """
         if len(self.masked) < len(self._sharers) and self.roster.equal_values:
-            raise AggregationAborted("a member was lost from a sum with tensors that are equal everywhere")
+            raise AggregationAborted("a site was lost from a sum with tensors that are equal everywhere")
 
     def close_sum(self) -> list[int]:
         """The clients whose vectors are in the sum, by number in the list."""
@@ -202,7 +202,7 @@ class Aggregator(ListKeeper):
         fits = len(hashes) == len(survivors) and (total is None or self._fits(total))
         have_shared = self.survivors <= self._sharers and self.share_digests.keys() == self._sharers
         if not (is_listed and have_shared and fits):
-            raise AggregationAborted("the sum that is taken over does not fit its list of clients")
+            raise AggregationAborted("the sum that is taken over does not fit its list of sites")
         self._sum = total
         self.masked = {self.roster.peers[index]: digest for index, digest in zip(survivors, hashes, strict=True)}
         self._confirmation = self.roster.confirmation(self.survivors)
@@ -214,7 +214,7 @@ class Aggregator(ListKeeper):
         """Accept a client's signature on the set of clients that sent a vector."""
         self._expect(SessionStage.CONFIRMED)
         if peer not in self.survivors or not self._verifies(peer, self._confirmation, signature):
-            raise AggregationAborted("has not signed the set of clients that sent a vector", culprits=(peer,))
+            raise AggregationAborted("has not signed the set of sites that sent a vector", culprits=(peer,))
         self.confirmations[peer] = signature
 
     def close_confirmations(self) -> frozenset[str]:

@@ -31,7 +31,7 @@ __all__ = ["FIELD", "Interpolator", "Sharer"]
 FIELD = 2**31 - 1
 """The prime modulus of shares. Its upper half stands for the negative numbers."""
 _CHUNK = 1 << 16  # entries that are computed at once
-_CONTRADICTION = "the sums of shares contradict each other; at least one client sent a wrong one"
+_CONTRADICTION = "the sums of shares contradict each other; at least one site sent a wrong one"
 
 Numbers = npt.NDArray[np.uint64]
 
@@ -61,7 +61,7 @@ class Sharer(Splitter):
         least = self.roster.plan.threshold
         if self.me not in chosen or len(chosen) < least:
             raise AggregationAborted(
-                f"{len(chosen)} clients are reported to have shared; {least} are needed, including us"
+                f"{len(chosen)} sites are reported to have shared; {least} are needed, including us"
             )
         self._floors.admit_part(chosen, self.roster.peers)
         return tuple(peer for peer in self.others if peer in chosen)

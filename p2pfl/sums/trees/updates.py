@@ -264,7 +264,7 @@ class UpdateEncoding:
         numbers = np.zeros(2, np.float32)
         facts = self.tree.decode(total, self._base(base), self._ranges(ranges), self._leaves(vector, numbers))
         if facts.members != members:
-            raise RemoteProtocolError("the masks of the sum do not cancel; a member has sent an invalid update")
+            raise RemoteProtocolError("the masks of the sum do not cancel; a site has sent an invalid update")
         loss, clipped = numbers.tolist()
         return Mean(vector, facts.divisor, loss or math.nan, clipped * facts.divisor / members)  # 0: nobody has a loss
 

@@ -130,7 +130,7 @@ async def test_updates_and_scores_in_the_clear_are_refused_and_told() -> None:
     for ask, what in ((Train(0, params), "update"), (Evaluate(0, params, each=False), "score")):
         with pytest.raises(AggregationAborted, match=r"which course.privacy forbids"):
             await table.ask(1, ask)
-        assert table.alarms(1)[-1] == f"the server asked for this client's {what} in the clear"
+        assert table.alarms(1)[-1] == f"the server asked for this site's {what} in the clear"
     assert "WARNING: this node has left the secure aggregation of round 1" in str(table.told[1][0])
     stranger = SimpleNamespace(seat=2, node=table.peers[1].node, label="other")
     with pytest.raises(RemoteProtocolError, match="may not send this"):
@@ -336,7 +336,7 @@ async def test_what_a_client_asks_of_sessions_counts() -> None:
 async def test_who_its_transport_does_not_admit_is_no_neighbour() -> None:
     table = Table()
     table.peers[1].node.transport.admits = lambda peer: peer != "seat0000004"
-    with pytest.raises(AggregationAborted, match="seat0000004 is on the list of clients, but is not admitted here"):
+    with pytest.raises(AggregationAborted, match="seat0000004 is on the list of sites, but is not admitted here"):
         await table.begin("first")
 
 

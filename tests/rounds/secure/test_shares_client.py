@@ -44,7 +44,7 @@ def test_who_asks_in_the_clear_or_out_of_turn_gets_nothing() -> None:
     played = replace(fedavg(4), recast=recast).play()
     assert played.world.seats[0].roles[0].refused == 6
     assert [str(event) for event in played.told(AggregationLeft)] == [
-        "WARNING: this node has left the secure aggregation of round 1: the server asked for this client's update in "
+        "WARNING: this node has left the secure aggregation of round 1: the server asked for this site's update in "
         "the clear"
     ] * 3
 

@@ -100,7 +100,7 @@ def test_more_may_not(stage: str) -> None:
 
 def test_more_than_sixteen_are_refused() -> None:
     fedavg(17).learner(0)
-    with pytest.raises(ConfigError, match="asks 17 clients; secure aggregation allows at most 16"):
+    with pytest.raises(ConfigError, match="asks 17 sites; secure aggregation allows at most 16"):
         fedavg(18).play()
 
 

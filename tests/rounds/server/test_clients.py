@@ -127,7 +127,7 @@ def test_groups_of_unequal_size_wait_for_all_their_clients():
 
 def test_groups_must_be_large_enough_to_hide_in():
     settings = IN_GROUPS | {"robust": {"rule": "median", "byzantine": 1, "groups": 4}}
-    with pytest.raises(ConfigError, match="a group can finish with 2 clients; secure aggregation needs at least 3"):
+    with pytest.raises(ConfigError, match="a group can finish with 2 sites; secure aggregation needs at least 3"):
         played("median", settings=settings)
 
 

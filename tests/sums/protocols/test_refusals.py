@@ -93,13 +93,13 @@ def test_a_member_refuses_a_threshold_that_the_strangers_on_a_list_could_reach()
     session.advertise()
     roster = session.server.roster
     minimums = SiteMinimums(hosts=KnownHosts(frozenset(roster.peers[:3]), 3))
-    with pytest.raises(AggregationAborted, match="shares could unmask this member"):
+    with pytest.raises(AggregationAborted, match="shares could unmask this site"):
         minimums.check(roster)
     minimums.check(SessionRoster(session.session, session.adverts, None, threshold=8))
 
 
 def test_too_few_clients_have_no_sparse_graph():
-    with pytest.raises(ConfigError, match="2 clients"):
+    with pytest.raises(ConfigError, match="2 sites"):
         hypergeometric_plan(2, Resilience(0.05, 0.1, active=False))
 
 

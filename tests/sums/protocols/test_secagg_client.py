@@ -89,7 +89,7 @@ def test_another_set_than_was_confirmed_is_not_revealed_for() -> None:
     session = play(6)
     session.run("confirm")
     client = session.clients[session.signers[0].peer_id]
-    with pytest.raises(AggregationAborted, match="another set of clients than we have confirmed"):
+    with pytest.raises(AggregationAborted, match="another set of sites than we have confirmed"):
         client.decide(without(session.survivors, 3), session.server.confirmations)
     assert is_wiped(client)
 
@@ -109,8 +109,8 @@ def test_confirmations_are_of_neighbours_and_of_this_set() -> None:
     [
         ([1, 2, 3, 4, 5], "we have sent our vector, but are reported as lost"),
         ([0, 1, 2, 3, 5], "reported to have sent a vector, but it has not shared"),
-        ([0, 1, 2, 3, 3, 4], "invalid set of clients"),
-        ([0, 1, 2, 3, 9], "invalid set of clients"),
+        ([0, 1, 2, 3, 3, 4], "invalid set of sites"),
+        ([0, 1, 2, 3, 9], "invalid set of sites"),
         ([0, 1, 2], "only 3 of our neighbours and us have sent a vector; 5 are needed"),
     ],
 )
@@ -155,7 +155,7 @@ def test_nobody_is_on_the_list_twice_or_under_anothers_key() -> None:
     session, client, adverts = advertised()
     copied = replace(adverts[1], keys=adverts[2].keys)
     signature = session.signers[1].sign(session.session.advertised(copied.keys))
-    with pytest.raises(AggregationAborted, match="two clients of the list have the same key"):
+    with pytest.raises(AggregationAborted, match="two sites of the list have the same key"):
         client.share([adverts[0], replace(copied, signature=signature), *adverts[2:]])
 
 
@@ -259,7 +259,7 @@ def test_nobody_can_lower_the_threshold() -> None:
         client.share(adverts)
     session = play(9, floors=SiteMinimums(min_threshold=0.8))
     session.advertise()
-    with pytest.raises(AggregationAborted, match=r"7 of 9 clients could unmask this client, .* more than 0\.8"):
+    with pytest.raises(AggregationAborted, match=r"7 of 9 sites could unmask this site, .* more than 0\.8"):
         session.clients[signer(0).peer_id].share(session.adverts)
 
 

@@ -238,7 +238,7 @@ def test_a_vector_that_comes_late_is_not_taken_and_cannot_be_unmasked() -> None:
 def test_what_is_not_signed_does_not_fit_or_was_not_asked_for_is_refused() -> None:
     session = play(4, active=True)
     server, (one, two) = session.server, session.signers[:2]
-    with pytest.raises(AggregationAborted, match="another client's keys"):
+    with pytest.raises(AggregationAborted, match="another site's keys"):
         server.enlist(one.peer_id, session.clients[two.peer_id].advert)
     with pytest.raises(AggregationAborted, match="belongs to SHARED"):
         server.deal(one.peer_id, Dealt(b"", {}, ""))
@@ -261,7 +261,7 @@ def test_what_is_not_signed_does_not_fit_or_was_not_asked_for_is_refused() -> No
     server.add(one.peer_id, words, digest(words), signature)
     with pytest.raises(AggregationAborted, match="a vector that was not asked for"):
         server.add(one.peer_id, words, digest(words), signature)
-    with pytest.raises(AggregationAborted, match="only 1 members have sent a vector; 4 are needed"):
+    with pytest.raises(AggregationAborted, match="only 1 sites have sent a vector; 4 are needed"):
         server.close_sum()
 
 

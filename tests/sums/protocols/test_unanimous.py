@@ -42,13 +42,13 @@ def test_a_list_that_is_wrong_is_refused(adverts, sentence: str) -> None:
 def test_strangers_are_refused() -> None:
     known = {signer(seat).peer_id for seat in (0, 1)}
     _, parties, good = table(floors=SiteMinimums(admits=lambda peer: peer in known))
-    with pytest.raises(AggregationAborted, match=f"{signer(2).peer_id} is on the list of clients, but is not admitted"):
+    with pytest.raises(AggregationAborted, match=f"{signer(2).peer_id} is on the list of sites, but is not admitted"):
         parties[0].join(good)
 
 
 def test_nothing_comes_twice_or_before_the_list() -> None:
     _, parties, good = table()
-    with pytest.raises(AggregationAborted, match="there is no list of clients yet"):
+    with pytest.raises(AggregationAborted, match="there is no list of sites yet"):
         parties[0].sign(bytes(32))
     parties[0].join(good)
     assert parties[0].others == (parties[1].me, parties[2].me)
@@ -77,7 +77,7 @@ def test_the_collector_takes_one_signed_summand_of_each_and_needs_them_all() -> 
 
 def test_nobody_enlists_another() -> None:
     collector, parties, _ = table()
-    with pytest.raises(AggregationAborted, match="has sent another client's keys"):
+    with pytest.raises(AggregationAborted, match="has sent another site's keys"):
         collector.enlist(parties[0].me, parties[1].advert)
 
 

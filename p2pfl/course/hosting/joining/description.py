@@ -56,7 +56,7 @@ class DraftServer:
                     self.course = await self.adopt(request)
                 except ConfigError as error:
                     raise CourseError(
-                        f"the course cannot begin with the data that this client described: {error}"
+                        f"the course cannot begin with the data that this site described: {error}"
                     ) from error
                 peer.node.notify_change()
             return self.course

@@ -50,7 +50,7 @@ __all__ = [
 
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
-_ANY = ("any member",)  # in place of addresses, for a node that finds its peers itself
+_ANY = ("any site",)  # in place of addresses, for a node that finds its peers itself
 
 
 class CourseText(Message, reveals=Reveals.COURSE):

@@ -67,7 +67,7 @@ class DataOffers:
             if request.kind is not None:
                 request.kind.check()
         except ConfigError as error:
-            raise CourseError(f"the data that this client described cannot be used: {error}") from error
+            raise CourseError(f"the data that this site described cannot be used: {error}") from error
         if seat in self.drafts.holders:
             self.offers[seat] = Offer(peer.id, request.kind)
             peer.node.notify_change()

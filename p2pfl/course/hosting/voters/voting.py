@@ -38,7 +38,7 @@ async def voting(
     try:
         await store_absent(journal, _members(consensus, journal) - consensus.informed - {node.id})
     except JournalError as error:
-        log.warning("the members that have missed the end cannot be stored: %s", error)
+        log.warning("the sites that have missed the end cannot be stored: %s", error)
 
 
 def _members(consensus: ConsensusDriver, journal: Journal) -> set[str]:

@@ -54,9 +54,9 @@ class SiteMinimums:
     forbids_unequal_sums: bool = False
     """Whether the site stays out of a sum in which it would have nearly all the weight; see `admit_share`."""
     forbids_dominance: bool = field(default=False, kw_only=True)
-    """Whether a site in the gossip of a course stops at `MOST_SHARE` of a sum's weight, as a script does."""
+    """Whether the site of a course stops at `MOST_SHARE` of a sum's weight, as a script does."""
     check_share: Callable[[float], None] = field(default=lambda share: None)
-    """The gate of a script: raises PolicyError if the least share of the weight that the site may have is too large."""
+    """Stops the site, and raises PolicyError, if the least share of the weight that it may have is too large."""
     hosts: KnownHosts | None = None
     """The hosts that count in this sum among peers; None under a fixed server."""
     forbids_fallback: bool = False

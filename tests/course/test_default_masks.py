@@ -132,12 +132,23 @@ async def test_masked_hosts_of_unequal_sizes_get_the_model_of_their_simulation(n
 
 @pytest.mark.costly
 @pytest.mark.sockets
-async def test_a_host_stops_before_its_rows_make_a_sum_its_own_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("course", "family"),
+    [
+        pytest.param({"name": "dpsgd", "privacy": "secagg-hood"}, "full", id="gossip"),
+        pytest.param({"name": "fedavg", "privacy": "secagg", "server_trains": True}, "star", id="server"),
+        pytest.param(
+            {"name": "fedavg", "privacy": "secagg+consistency", "server_trains": True, "coordinator": "elect"},
+            "star",
+            id="peers",
+        ),
+    ],
+)
+async def test_a_host_stops_before_its_rows_make_a_sum_its_own_model(course, family, tmp_path: Path) -> None:
     def rows(seat: int):
         return {name: cells * 30 if seat == 3 else cells[:30] for name, cells in table(seat).items()}
 
-    course = {"name": "dpsgd", "rounds": 2, "privacy": "secagg-hood"}
-    tables = {"course": course, "topology": {"family": "full", "n": 4}, "train": {"steps": 1}}
+    tables = {"course": course | {"rounds": 2}, "topology": {"family": family, "n": 4}, "train": {"steps": 1}}
     tables |= {"data": {"source": "mine.csv", "label": "diagnosis"}}
     words = {seat: ["--may-be-left-out", "--fresh"] for seat in range(4)}
     with pytest.raises(ExceptionGroup) as caught:

@@ -30,6 +30,7 @@ from p2pfl.course.hosting.joining.listed_seats import users_host_list
 from p2pfl.course.hosting.new_data import NewData
 from p2pfl.course.hosting.running import RunResult, report, report_result, run_roles
 from p2pfl.course.hosting.seat_run import SeatRun
+from p2pfl.course.hosting.share_stop import ShareStop
 from p2pfl.course.hosting.site_data import SiteData, holders_of, terms_of
 from p2pfl.course.own_code import why_not_script
 from p2pfl.course.permission import code_notes
@@ -56,6 +57,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.script_learner import ScriptLearner
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.steering import steering_of
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.system.offload import HUGE, offload
 
 if TYPE_CHECKING:
@@ -83,8 +85,14 @@ class ModelRun(SeatRun):
         self._verdict: dict[str, Any] = {}
         self._soundness = Soundness(self.setup, self.seat)
         self._losses = LossHistory()
+        self._share_stop = ShareStop()
         if self.setup.has_external_model:
             self.compute = self._own_compute()
+
+    @property
+    def floors(self) -> SiteMinimums:
+        floors = super().floors
+        return replace(floors, check_share=self._share_stop.check) if floors.forbids_dominance else floors
 
     def keeping_absences(self) -> AbstractContextManager[None]:
         site = SiteFacts(trains=self.seat in self.setup.shards, own_course=self.own_config is not None)
@@ -116,7 +124,8 @@ class ModelRun(SeatRun):
         hosts = next((role.known_hosts for role in self.roles if hasattr(role, "known_hosts")), None)
         pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus(), hosts)
         roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
-        async with NewData(setup, self.seat, site, self.policy, self.started_ns, kept=kept).watched():
+        new_data = NewData(setup, self.seat, site, self.policy, self.started_ns, kept=kept)
+        async with new_data.watched(), self._share_stop.guarding():
             with self._soundness.explaining():
                 ran = await run_roles(
                     self.node, kept, self.display, roles, classes, self._reported, self._report_newest

@@ -11,6 +11,7 @@ from p2pfl.errors import AggregationAborted, PolicyError
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.rounds.steering import steering_of
+from p2pfl.sums.cover import MOST_SHARE
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 
 __all__ = ["CutWatch", "SumDistorted", "SumDominated", "admit_update"]
@@ -28,8 +29,8 @@ class SumDominated(Trouble):
     def __str__(self) -> str:
         return (
             f"WARNING: this site has {self.share:.0%} of the weight of the masked sum of round {self.round}, so the "
-            f'sum is nearly its own update; {_EVEN_OUT}. With require = "secure-sum" in its policy, a site stays out '
-            "of such sums unless it sets unequal_sums"
+            f"sum is nearly its own update; {_EVEN_OUT}. On hosts, a site stops at {MOST_SHARE:.0%} unless it has "
+            "--unequal-sums"
         )
 
 

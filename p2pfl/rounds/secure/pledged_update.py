@@ -74,18 +74,19 @@ class PledgedUpdate:
         return EncodingPass(words, steps, noise=noise)
 
     async def _check_share(self, weight: float, total: float) -> None:
-        """A course warns of a weight that dominates, and a script's gate stops it. Raises AggregationAborted."""
+        """Withdraw a weight that dominates, if the site's rules forbid it. Raises AggregationAborted."""
         steering = steering_of(self.node)
+        check = self.minimums.check_share if steering is None else steering.check_share
+        try:
+            check(weight / max(total, weight))
+        except PolicyError as error:
+            if self.journal is not None:  # or a mended site would offer the saved update, with its old weight
+                await self.journal.drop(UPDATE)
+            if steering is not None:
+                steering.on_refusal(error)
+            raise AggregationAborted("this site has withdrawn its update") from None  # the leader is not told why
         if steering is None:
             self.cuts.weight(self.node, self.session.round, total, weight)
-            return
-        try:
-            steering.check_share(weight / max(total, weight))
-        except PolicyError as error:
-            if self.journal is not None:  # or the mended script would offer the saved update, with its old weight
-                await self.journal.drop(UPDATE)
-            steering.on_refusal(error)
-            raise AggregationAborted("this site has withdrawn its update") from None  # the leader is not told why
 
     async def _input(self) -> SessionInput:
         if (given := self.given) is None:

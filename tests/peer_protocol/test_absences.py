@@ -155,8 +155,9 @@ async def test_after_leave_out_at_all_others_the_run_goes_on_without_a_restart(t
     assert await run.end() == [ALL, others, others]
 
 
-async def test_a_site_that_returns_after_leave_out_rejoins_and_is_told(tmp_path):
-    run = Training(hosts := Hosts(4, tmp_path), rounds=8)
+@pytest.mark.parametrize("latency", [0, 0.01])  # with latency, the leader's news comes before the site knows the leader
+async def test_a_site_that_returns_after_leave_out_rejoins_and_is_told(latency, tmp_path):
+    run = Training(hosts := Hosts(4, tmp_path, latency=latency), rounds=8)
     await run.after_first_round()
     await hosts.kill(3)
     hosts.leave_out(3, at=range(3))

@@ -112,6 +112,7 @@ class _Contact:
     is_transient: bool = False
     offered: tuple[object, PassConsents] | None = None  # the state at the last look, and its news without consents
     sending: asyncio.Task[None] | None = None
+    unheeded: PassConsents | None = None  # the peer's last news, until this node knows the peer as its leader
 
 
 class ConsentExchange:
@@ -374,10 +375,21 @@ class ConsentExchange:
             self._pending = None
             if self._author != self._place.leader():  # a new leader without a wait says nothing
                 self._show(None)
+            self._heed_leader()
             return
         is_lasting = self._clock() >= self._tellable_at
         self._show(self._pending[0].safe() if self._pending and is_lasting else None)
         self._warn_once(is_newcomer=self._node.id in self._newcomers, left_out_by=self._left_out_by(self._node.id))
+
+    def _heed_leader(self) -> None:
+        """Tell what the leader has said. It says that once, maybe before a site that returns knows who leads."""
+        contact = self._contacts.get(self._place.leader() or "")
+        if contact is None or contact.unheeded is None:
+            return
+        news = contact.unheeded
+        contact.unheeded = None
+        self._show(None if news.wait is None else news.wait.safe())
+        self._warn_once(is_newcomer=news.is_newcomer, left_out_by=news.left_out_by[:20])
 
     async def _save(self) -> None:
         """Store what a restart, or `p2pfl leave-out`, needs to know."""
@@ -468,9 +480,8 @@ class ConsentExchange:
             self._hear_renewal(renewal)
         if news.stance is not None:
             contact.stance = news.stance.opened()
-        if peer.id == self._place.leader():
-            self._show(None if news.wait is None else news.wait.safe())
-            self._warn_once(is_newcomer=news.is_newcomer, left_out_by=news.left_out_by[:20])
+        contact.unheeded = news
+        self._heed_leader()
         self._heard += 1
         await self._save()  # before the answer, since a site that retires leaves once all have its consent
         self._node.notify_change()

@@ -4,9 +4,12 @@ It unpickles nothing, runs no code but what is installed, starts no process, and
 """
 
 import annotationlib
+import collections
+import dataclasses
 import inspect
 import os
 import sys
+import traceback
 import typing
 from pathlib import Path
 from types import CodeType
@@ -19,6 +22,8 @@ from p2pfl.course.catalogue import ALGORITHMS
 ROOTS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
 # They evaluate the annotations of installed classes when those are first needed.
 ANNOTATIONS = (annotationlib.__file__, inspect.__file__, typing.__file__)
+# They write the methods of a class, also in a module that is loaded late.
+GENERATORS = (collections.__file__, dataclasses.__file__)
 STARTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork", "os.forkpty")
 
 
@@ -37,13 +42,23 @@ def watch(home: Path) -> None:
     sys.addaudithook(hook)
 
 
+def _is_loading_installed_module() -> bool:
+    modules = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>")
+    innermost = next(modules, None)  # a thread has none
+    if innermost is None or innermost.f_globals["__name__"] == "__main__":
+        return False
+    return innermost.f_code.co_filename.startswith(ROOTS)
+
+
 def _offence(event: str, arguments: tuple[object, ...], home: Path) -> str:
     """What was done that must not be; empty for all else."""
     if event == "exec":
         code = arguments[0]
         assert isinstance(code, CodeType)
         asker = sys._getframe(2).f_code.co_filename
-        return "" if code.co_filename.startswith(ROOTS) or asker in ANNOTATIONS else f"{code} for {asker}"
+        if code.co_filename.startswith(ROOTS) or asker in ANNOTATIONS:
+            return ""
+        return "" if asker in GENERATORS and _is_loading_installed_module() else f"{code} for {asker}"
     if event == "open":
         path, _, flags = arguments
         writes = isinstance(flags, int) and flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)

@@ -200,6 +200,7 @@ def test_the_guides_for_scripts_say_site() -> None:
     """The glossary keeps "member" for the pages on protocols."""
     guides = "rounds curves local-state outliers preemption trainers several-gpus topologies consortium group hosts"
     pages = [ROOT / "docs/how-to" / f"{name}.md" for name in guides.split()]
+    pages += [ROOT / "docs/explanation" / f"{name}.md" for name in ("group-secrets", "waiting")]
     prose = {page: re.sub(r"```.*?```|`[^`\n]+`", "", hand_written(page), flags=re.DOTALL) for page in pages}
     none_of(f"{page.name}: write 'site'" for page, text in prose.items() if re.search(r"\b[Mm]embers?\b", text))
 

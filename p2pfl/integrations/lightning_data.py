@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
+import torch
 from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
@@ -99,6 +100,11 @@ class DataPlace:
 
     def _start_epoch(self, fetcher: Any) -> None:
         del self._loop.on_run_start
+        # A loader draws a seed when an epoch begins. Within an epoch, that draw would change the later dropout.
+        with torch.random.fork_rng(devices=[], enabled=self._steps > 0):
+            self._skip_to_place(fetcher)
+
+    def _skip_to_place(self, fetcher: Any) -> None:
         self._loop._restarting = self._restored_batches > 0  # then it keeps its iterator
         self._loop.on_run_start(fetcher)
         self._loop._restarting = False

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any
 
+import torch
 from accelerate import skip_first_batches  # type: ignore[import-untyped]  # it has no types
 from torch.utils.data import DataLoader
 from transformers.trainer_utils import has_length
@@ -45,7 +46,15 @@ class ContinuedEpochs:
             given["resume_from_checkpoint"] = _NO_CHECKPOINT
         self._skipped_epochs = first - epoch
         place = {"epochs_trained": first, "steps_trained_in_current_epoch": steps * self._accumulation}
-        return self._run_epoch(epoch=first, **given | place)
+        if not (self._is_moved and steps):
+            return self._run_epoch(epoch=first, **given | place)
+        # A loader draws a seed when an epoch begins. Within an epoch, that draw would change the later dropout.
+        generator = torch.get_rng_state()
+        self._trainer._load_rng_state = lambda _checkpoint: torch.set_rng_state(generator)
+        try:
+            return self._run_epoch(epoch=first, **given | place)
+        finally:
+            del self._trainer._load_rng_state
 
     def _stream_after(self, loader: Any, epoch: int, steps: int) -> tuple[int, Iterator[Any]]:
         """The epoch so many steps later, and its remaining batches. A stream shows its length only when it ends."""

@@ -117,6 +117,16 @@ def test_a_restart_with_a_local_optimizer_and_head_changes_no_bit(
 
 @pytest.mark.costly
 @both
+def test_a_restart_within_an_epoch_keeps_the_dropout(train: Any, tmp_path: Path) -> None:
+    whole = train(Training(tmp_path, every_steps=2), alone(tmp_path / "whole")())
+    group = alone(tmp_path / "restarted")
+    with pytest.raises(OSError, match="gone"):
+        train(Training(tmp_path, fails_at=5, every_steps=2), group())
+    assert torch.equal(train(Training(tmp_path, every_steps=2), group()), whole)
+
+
+@pytest.mark.costly
+@both
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("stops_at", [-1, 7], ids=["to the end", "stopped early"])
 def test_a_trainer_is_not_warned_of_dropped_changes(

@@ -12,6 +12,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
+from types import ModuleType
 
 import hypothesis
 import pytest
@@ -103,6 +104,28 @@ def reserved_ports() -> Iterator[None]:
     from tests.end_to_end.process import RESERVED_PORTS  # not at the top: it copies the environment that is set here
 
     with RESERVED_PORTS:
+        yield
+
+
+class _SysOfScript:
+    """`sys`, without the modules that are loaded so far."""
+
+    def __init__(self) -> None:
+        self._hidden = {name: module for name, module in sys.modules.copy().items() if name != "__main__"}
+
+    @property
+    def modules(self) -> dict[str, ModuleType]:
+        return {name: module for name, module in sys.modules.copy().items() if module is not self._hidden.get(name)}
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(sys, name)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_tests_as_sources() -> Iterator[None]:
+    """A group checks and stores the user's modules at each start. It would take over a thousand tests for those."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("p2pfl.script.loop.sources.sys", _SysOfScript())
         yield
 
 

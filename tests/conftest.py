@@ -18,6 +18,7 @@ import hypothesis
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop
+from p2pfl.system.users_code import is_users_file
 from tests.parts import PARTS, Share
 from tests.preloaded import STARTERS, forking, forking_workers
 from tests.sweeps import further_pairings
@@ -108,14 +109,17 @@ def reserved_ports() -> Iterator[None]:
 
 
 class _SysOfScript:
-    """`sys`, without the modules that are loaded so far."""
+    """`sys`, without the tests and the libraries that are loaded so far."""
 
     def __init__(self) -> None:
-        self._hidden = {name: module for name, module in sys.modules.copy().items() if name != "__main__"}
+        files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in sys.modules.copy().items()}
+        own = {name for name, file in files.items() if isinstance(file, str) and is_users_file(file)}
+        self._hidden = {name for name in files if name not in own or name.startswith("tests.")} - {"__main__"}
 
     @property
     def modules(self) -> dict[str, ModuleType]:
-        return {name: module for name, module in sys.modules.copy().items() if module is not self._hidden.get(name)}
+        loaded = sys.modules.copy()
+        return {name: loaded[name] for name in sorted(loaded.keys() - self._hidden)}
 
     def __getattr__(self, name: str) -> object:
         return getattr(sys, name)

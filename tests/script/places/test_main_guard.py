@@ -35,8 +35,8 @@ def run(folder, text, command="train.py"):
     return done.returncode, done.stdout
 
 
-def assert_names_the_guard(code, output, expected=1):
-    assert code == expected
+def assert_names_the_guard(code, output):
+    assert code == 1
     assert f"call it under `{GUARD}`" in output
     assert "cannot be simulated" not in output
     assert "a worker has run" not in output
@@ -44,7 +44,7 @@ def assert_names_the_guard(code, output, expected=1):
 
 @pytest.mark.parametrize("command", [*(pytest.param(each, marks=COSTLY) for each in PLACES[:-1]), PLACES[-1]])
 def test_a_script_without_a_guard_is_told_to_add_one(tmp_path, command):
-    assert_names_the_guard(*run(tmp_path, f"{IN_GROUP}\nmain()", command), 2 if "p2pfl.node" in command else 1)
+    assert_names_the_guard(*run(tmp_path, f"{IN_GROUP}\nmain()", command))
 
 
 @COSTLY

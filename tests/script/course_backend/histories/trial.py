@@ -37,7 +37,7 @@ from tests.script.course_backend.histories.returns import judge_returns
 from tests.script.course_backend.histories.script import Script
 from tests.script.course_backend.histories.server import serve
 
-_NOTES = "in place of break"  # the judges ask for these too
+_NOTES = "in place of break|the local state .* begins anew"  # the judges ask for these too
 _MEMORY = "/dev/shm"
 _REPAIR_SECONDS = 20  # until an operator starts a node again that has stopped with an error; longer each time
 

@@ -8,6 +8,7 @@ import numpy as np
 import polars as pl
 import pytest
 import xgboost
+from scipy.special import softmax
 from sklearn.metrics import roc_auc_score
 
 from p2pfl.compute.inline import Inline
@@ -64,6 +65,12 @@ def margins(model, table):
     return np.diff(scores)[:, 0] if scores.shape[1:] == (2,) else scores
 
 
+def softmax_derivatives(scores, rows):
+    """XGBoost's former objective for several classes. Version 3.5.1 takes |p - y| as the second derivative."""
+    chances = softmax(scores, axis=1)
+    return chances - np.eye(3)[rows.get_label().astype(int)], 2 * chances * (1 - chances)
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize("label", TASKS)
 def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
@@ -76,7 +83,7 @@ def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
         "price": {"base_score": 0.0},
     }[label]
     options |= {"max_depth": 3, "eta": 0.1, "min_child_weight": 20, "nthread": 1, "max_bin": 512}
-    booster = xgboost.train(options, rows, 8)
+    booster = xgboost.train(options, rows, 8, obj=softmax_derivatives if label == "three" else None)
     assert (margins(model, table) - base) / step == pytest.approx(booster.predict(rows, output_margin=True), abs=1e-4)
     gains, terms = booster.get_score(importance_type="total_gain"), model.design.terms()
     for name, share in model.importance().items():

@@ -8,7 +8,6 @@ import numpy as np
 import polars as pl
 import pytest
 import xgboost
-from scipy.special import softmax
 from sklearn.metrics import roc_auc_score
 
 from p2pfl.compute.inline import Inline
@@ -31,6 +30,7 @@ from p2pfl.tables.models.xgboost_file import feature_names
 from tests.course.hosting.kit import Sites, course
 from tests.tables.methods.tree_kit import bin_numbers, model_of, setup_of, table_of
 from tests.tables.sums.test_engine import crashing, played, world_of
+from tests.tables.xgboost_objective import softmax_derivatives
 
 pytestmark = pytest.mark.slow
 ODD = 'mass [g] <"ü\\\x01'
@@ -63,12 +63,6 @@ def result(label, **settings):
 def margins(model, table):
     scores = model.scores(table)
     return np.diff(scores)[:, 0] if scores.shape[1:] == (2,) else scores
-
-
-def softmax_derivatives(scores, rows):
-    """XGBoost's former objective for several classes. Version 3.5.1 takes |p - y| as the second derivative."""
-    chances = softmax(scores, axis=1)
-    return chances - np.eye(3)[rows.get_label().astype(int)], 2 * chances * (1 - chances)
 
 
 @pytest.mark.costly

@@ -25,6 +25,13 @@ test-lowest:
 test-newest:
 	$(call ways_in,$(NEWEST_PYTHON),build/newest,constraints.txt)
 
+# The last torch with `torch.jit.script`, without which PyG 2.8.1 does not load. The stacks were measured with it, too.
+OLDER_TORCH := 2.15.0
+
+build/older-torch.txt: constraints.txt
+	mkdir -p build
+	sed 's/^torch==.*/torch==$(OLDER_TORCH)/' constraints.txt >$@
+
 # DeepSpeed, QLoRA and other real stacks among three sites, against hand-written FedAvg. STACK=NAME chooses one.
 STACKS := build/stacks
 
@@ -32,11 +39,11 @@ STACKS := build/stacks
 test-stacks: $(STACKS)/installed
 	$(STACKS)/bin/python -m tests.stacks $(STACK)
 
-$(STACKS)/installed: pyproject.toml constraints.txt tests/stacks/requirements.txt
+$(STACKS)/installed: pyproject.toml build/older-torch.txt tests/stacks/requirements.txt
 	$(PYTHON) -m venv $(STACKS)
-	$(STACKS)/bin/python -I tests/project/install_torch.py constraints.txt $(CPU_INDEX)
+	$(STACKS)/bin/python -I tests/project/install_torch.py build/older-torch.txt $(CPU_INDEX)
 	$(STACKS)/bin/python -m pip install --quiet uv
-	$(STACKS)/bin/uv pip install --python $(STACKS)/bin/python --constraint constraints.txt --editable . \
+	$(STACKS)/bin/uv pip install --python $(STACKS)/bin/python --constraint build/older-torch.txt --editable . \
 		--requirement tests/stacks/requirements.txt
 	touch $@
 
@@ -54,7 +61,7 @@ $(ULTRALYTICS)/installed: pyproject.toml tests/stacks/requirements-ultralytics.t
 		--requirement tests/stacks/requirements-ultralytics.txt
 	touch $@
 
-# The tests that need `torch.jit.script`, which torch 2.16 has removed. PyG 2.8.1 does not load without it.
+# The tests that need PyG or TorchScript.
 PYG := build/pyg
 
 .PHONY: test-pyg
@@ -62,12 +69,11 @@ test-pyg: $(PYG)/installed
 	$(PYG)/bin/python -W ignore -c 'import torch_geometric' # or its tests would be skipped
 	$(PYG)/bin/python -m pytest -rfEs $(TEST_OPTIONS) $$(grep -rl --include 'test_*.py' -e '^from tests.pyg ' -e 'jit.script(' tests)
 
-$(PYG)/installed: pyproject.toml constraints.txt
+$(PYG)/installed: pyproject.toml build/older-torch.txt
 	$(PYTHON) -m venv $(PYG)
-	sed 's/^torch==.*/torch==2.15.0/' constraints.txt >$(PYG)/constraints.txt
-	$(PYG)/bin/python -I tests/project/install_torch.py $(PYG)/constraints.txt $(CPU_INDEX)
+	$(PYG)/bin/python -I tests/project/install_torch.py build/older-torch.txt $(CPU_INDEX)
 	$(PYG)/bin/python -m pip install --quiet uv
-	$(PYG)/bin/uv pip install --python $(PYG)/bin/python --constraint $(PYG)/constraints.txt \
+	$(PYG)/bin/uv pip install --python $(PYG)/bin/python --constraint build/older-torch.txt \
 		--editable '.[graphs,molecules,quick-test]'
 	touch $@
 

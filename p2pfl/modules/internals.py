@@ -8,7 +8,7 @@ from p2pfl.errors import UserError
 
 __all__ = ["call_internal", "internal"]
 
-_TESTED = "2.15.0"  # as in constraints.txt
+_TESTED = "2.16.0"  # as in constraints.txt
 
 
 def internal(owner: object, member: str) -> Any:

@@ -131,7 +131,7 @@ async def test_a_sum_must_have_the_members_that_this_node_has_seen_in_it():
     replica, manifest = await holding(1)
     seen = Derivation(members=frozenset("abc"))
     proposed = SimpleNamespace(base=None, round=0, snapshot=replica[manifest.hash], derivation=seen)
-    assert ProposedState.wrong_in_masked_sum(proposed, certificate(), "abd", bool) == ["the members"]
+    assert ProposedState.wrong_in_masked_sum(proposed, certificate(), "abd", bool) == ["the sites"]
 
 
 async def test_a_certificate_must_name_the_model_in_its_state():

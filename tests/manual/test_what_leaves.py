@@ -36,4 +36,4 @@ def test_each_algorithm_that_sends_something_of_its_own_is_named() -> None:
 def test_data_of_single_rows_are_shown_with_their_readers(name: str, parts: tuple[str, ...]) -> None:
     ((_, what, to, form),) = (row for row in rows(what_else_leaves()) if f"`{name}`" in row[0])
     assert all(part in what for part in parts)
-    assert "the server" in to and "other client" in to and form != "no"
+    assert "the server" in to and "other site" in to and form != "no"

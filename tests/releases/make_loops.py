@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from loop_program import FINISHED, KILLED
-from p2pfl.group.calls.commits import Voter  # its own module differs between releases
+from p2pfl.peer_protocol.calls.commits import Voter  # its own module differs between releases
 
 from p2pfl import Identity, run_virtual
-from tests.group.members import Hosts
+from tests.peer_protocol.members import Hosts
 
 KILLED_IN = 3  # a round, counted from 0
 

@@ -26,7 +26,7 @@ def test_the_table_has_the_pinned_versions():
 
 def test_the_page_has_the_pinned_torch():
     [version] = re.findall(r"with torch (\d\S+)", PAGE)
-    assert f"torch=={version}" in requirements("constraints.txt")
+    assert f"OLDER_TORCH := {version}" in (ROOT / "tests/environments.mk").read_text("utf-8").splitlines()
 
 
 def test_the_table_has_every_stack():

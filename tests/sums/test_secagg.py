@@ -50,7 +50,7 @@ def test_sets_as_numbers_and_back() -> None:
         with pytest.raises(AggregationAborted, match="invalid set of sites"):
             found.chosen(wrong)
     assert len({found.confirmation(found.peers), found.confirmation(found.peers[1:])}) == 2
-    assert repr(found) == "<Roster of 5 clients, 4 of 5 shares>"
+    assert repr(found) == "<Roster of 5 sites, 4 of 5 shares>"
 
 
 def test_more_than_the_course_has_are_too_many() -> None:

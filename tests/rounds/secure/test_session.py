@@ -62,11 +62,11 @@ def test_entries_of_a_clients_own_choice_do_not_go_with_it() -> None:
 @pytest.mark.parametrize(
     ("n", "settings", "sentence"),
     [
-        (3, {}, "can finish with 2 clients"),
-        (11, {"fraction": 0.2}, "can finish with 2 clients"),
-        (11, {"quorum": 0.2}, "can finish with 2 clients"),
-        (1001, {}, "asks 1000 clients; .* at most 600"),
-        (101, {"secagg": SecAggSpec(adversaries=0.4, dropouts=0.4)}, "too much for 100 clients"),
+        (3, {}, "can finish with 2 sites"),
+        (11, {"fraction": 0.2}, "can finish with 2 sites"),
+        (11, {"quorum": 0.2}, "can finish with 2 sites"),
+        (1001, {}, "asks 1000 sites; .* at most 600"),
+        (101, {"secagg": SecAggSpec(adversaries=0.4, dropouts=0.4)}, "too much for 100 sites"),
     ],
 )
 def test_cohorts_that_cannot_be(n: int, settings: dict[str, object], sentence: str) -> None:

@@ -94,7 +94,7 @@ def test_more_may_not(stage: str) -> None:
     """Of six it takes five."""
     played = replace(fedavg(privacy="threshold"), recast=failing(stage, 2, 5)).play()
     (failed,) = played.told(RoundRetried)
-    assert failed.round == 1 and "4 members have" in failed.reason and "5 are needed" in failed.reason
+    assert failed.round == 1 and "4 sites have" in failed.reason and "5 are needed" in failed.reason
     assert [ended.participants for ended in played.told(RoundEnded)] == [4, 6]
 
 

@@ -151,7 +151,7 @@ def test_two_totals_of_norms_hide_the_member_that_is_in_only_one():
 def test_ranges_with_an_impossible_number_of_members_are_refused(members):
     encoding = parts_of([torch.zeros(SHAPE)], [1], torch.zeros(SHAPE), bits=4)[-1]
     assert len(encoding.ranges(packed_ranges(np.array([1.0, 1.0, 8.0])))) == 3
-    with pytest.raises(RemoteProtocolError, match="members"):
+    with pytest.raises(RemoteProtocolError, match="sites"):
         encoding.ranges(packed_ranges(np.array([1.0, 1.0, members])))
 
 

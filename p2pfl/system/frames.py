@@ -45,8 +45,9 @@ def is_importing() -> bool:
 
 def outermost_code() -> CodeType | None:
     """That of the main thread: the script, or the function that runs it."""
-    frames = [*_outwards(sys._current_frames().get(threading.main_thread().ident or 0))]
-    return frames[-1].f_code if frames else None
+    # A list of the frames would hold this very one. That cycle would keep a loop's iterator alive after `break`.
+    codes = [frame.f_code for frame in _outwards(sys._current_frames().get(threading.main_thread().ident or 0))]
+    return codes[-1] if codes else None
 
 
 def place_of(task: Task[Any]) -> str:

@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from loop_program import FINISHED, KILLED
-from p2pfl.peer_protocol.calls.commits import Voter  # its own module differs between releases
 
 from p2pfl import Identity, run_virtual
+from p2pfl.peer_protocol.calls.commits import Voter
 from tests.peer_protocol.members import Hosts
 
 KILLED_IN = 3  # a round, counted from 0

@@ -27,6 +27,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for e
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
 # Hosts that tests start keep their privacy ledgers here, and never where the user has theirs.
 os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
+_MODULES_OF_A_LIBRARY = 30
 _UNTIMED = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}  # a host may be busy
 hypothesis.settings.register_profile("thorough", max_examples=100, derandomize=False, **_UNTIMED)
 hypothesis.settings.register_profile("quick", max_examples=25, derandomize=True, **_UNTIMED)
@@ -98,6 +99,16 @@ def frozen_objects() -> None:
     """Hide what is there so far from the garbage collector. Each of its full runs would take a second otherwise."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def frozen_libraries() -> Iterator[None]:
+    """Hide a library that a test has loaded, too. Each loop of a script searches all objects that are not hidden."""
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) > before + _MODULES_OF_A_LIBRARY:
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,7 +1,6 @@
 import gc
 import re
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -68,7 +67,7 @@ def test_a_vector_in_a_file_leaves_the_memory_and_keeps_its_numbers() -> None:
         mapping = Path("/proc/self/smaps").read_text().partition(f"{vector.data_ptr():x}-")[2]
         return int(re.findall(r"Rss: +(\d+)", mapping)[0])
 
-    vector = file_backed(torch.ones(2**20), Path(tempfile.gettempdir()))  # tmp_path may be in memory
+    vector = file_backed(torch.ones(2**20), Path("/var/tmp"))  # other temporary folders may be in memory
     vector[0] = 2
     assert vector.sum() == 2**20 + 1
     before = resident_kb()

@@ -1,5 +1,7 @@
 """`p2pfl.simulate`: simulates a course or a script, for a program or a notebook."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial

@@ -1,5 +1,7 @@
 """Runs jobs on the event loop itself. This is the simplest way, and blocks the loop."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,5 +1,7 @@
 """Runs jobs in threads, so that the event loop stays free for links."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import asyncio
 from collections.abc import Sequence
 from contextvars import copy_context

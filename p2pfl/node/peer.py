@@ -1,5 +1,7 @@
 """Another node, as roles see it: send it requests and statements."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable

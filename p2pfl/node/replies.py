@@ -1,5 +1,7 @@
 """Requests to many peers, the same for all or one for each. Replies are given in the order in which they arrive."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import asyncio
 import math
 from abc import ABC, abstractmethod

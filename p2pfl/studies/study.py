@@ -1,5 +1,7 @@
 """`p2pfl.study`: asks standing sites for statistics, or rehearses the questions on one's own frames."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import datetime
 import logging
 import re

@@ -1,5 +1,7 @@
 """A prepared course, which creates the roles of every seat."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

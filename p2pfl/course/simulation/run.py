@@ -1,5 +1,7 @@
 """Simulates a prepared course in one process, on virtual time."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import hashlib
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field, replace

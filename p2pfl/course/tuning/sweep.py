@@ -1,5 +1,7 @@
 """`p2pfl.sweep`: simulates each of several algorithms with each of several seeds."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping

@@ -1,5 +1,7 @@
 """A simulated network inside one process: its nodes, the links between them, and the faults that a program causes."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import asyncio
 import hashlib
 import math

@@ -1,5 +1,7 @@
 """The settings of algorithms with a server: rounds, cohorts, deadlines, evaluation."""
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, ClassVar, Literal

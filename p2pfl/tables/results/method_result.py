@@ -5,6 +5,8 @@ come from a peer or a file, so `__post_init__` raises ValueError for all that wo
 ever, such as lists that differ in length, or a tree with a cycle.
 """
 
+from __future__ import annotations  # noqa: TID251 - or notebooks could not show the public signatures
+
 import csv
 import io
 from collections.abc import Iterable, Sequence

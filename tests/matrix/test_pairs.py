@@ -21,6 +21,8 @@ from tests.sweeps import sweep
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 PAIRS = [pair for pair in combinations(FEATURES, 2) if tables(*pair)]
 PEER_PAIRS = [pair for pair in PAIRS if set(pair) <= set(OF_PEERS)]
+BUFFERED_ROUNDS = 27
+"""Of four updates each, as many as the others get in twelve rounds. Earlier, Adam still swings on stale updates."""
 USUAL_AMONG_PEERS = [
     ("elected leader", "masked sums"),  # the course as it is written
     ("`scaffold`", "compression"),
@@ -63,6 +65,8 @@ def test_a_pair_works_or_is_refused(pair):
         assert any(each in message for each in (*settings, "[compress]", "course.robust"))
         return
     outcome, _ = run(*sorted(pair))
+    if "`fedbuff`" in pair:
+        outcome = p2pfl.simulate(tables(*pair, **{"course.rounds": BUFFERED_ROUNDS}))
     assert outcome.rounds[-1].metrics["accuracy"] > 0.4  # guessing gives 0.1
     for name, other in (pair, pair[::-1]):
         assert tables(name, other) == tables(other) or has_trace(name, other), f"{name} is ignored"

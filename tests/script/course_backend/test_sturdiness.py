@@ -126,7 +126,8 @@ def test_any_other_file_than_a_pledge_or_the_last_round_may_be_damaged(topology,
         except Exception as error:
             failures[str(file)] = repr(error)
     assert len(files) > 10
-    assert not failures
+    last_saves = [str(file) for file in files if file.name == "local-state-1-000002.safetensors"]
+    assert [*failures] == last_saves and all("unsaved_state" in each for each in failures.values()), failures
 
 
 def test_a_server_resumes_without_all_side_files_and_names_them(stopped_runs, tmp_path, caplog):

@@ -161,4 +161,4 @@ class BlockingRounds[TreeT]:
             while (round := self._thread.run(self._rounds.advance)) is not None:
                 yield BlockingRound(round, self._thread)
         finally:
-            self._thread.call(self._rounds.close)
+            self._thread.call(self._rounds.drop)

@@ -288,6 +288,13 @@ async def a_child_leaves_async_with() -> None:
         assert await sum_of_ones(groups) == 2
 
 
+async def a_child_leaves_async_for() -> None:
+    async with member(free_addresses(1), 0) as group:
+        async for round in group.rounds(1.0, 2):
+            exit_in_child()
+            await round.average()
+
+
 def a_child_leaves_a_plain_with() -> None:
     with member(free_addresses(1), 0) as group:
         for round in group.rounds(1.0, 2):

@@ -18,7 +18,7 @@ def on_both_loops(program: str) -> list[object]:
     return [(program, "asyncio"), (program, "uvloop")]
 
 
-@pytest.mark.costly(but=["group_is_dropped-asyncio"])
+@pytest.mark.costly(but=["group_is_dropped-asyncio", "a_child_leaves_a_plain_with-none"])
 @pytest.mark.parametrize(
     ("program", "loop"),
     [
@@ -30,6 +30,7 @@ def on_both_loops(program: str) -> list[object]:
         ("reused_numbers_stay", "asyncio"),
         ("a_child_leaves_a_plain_with", "none"),
         *on_both_loops("a_child_leaves_async_with"),
+        ("a_child_leaves_async_for", "asyncio"),
         ("forks_from_another_thread_get_nothing", "asyncio"),
         ("a_killed_member_restarts_beside_its_worker", "asyncio"),
     ],

@@ -10,6 +10,7 @@ phases.py has the phases of the loop, and backend/interface.py what it needs fro
 """
 
 import asyncio
+import os
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
@@ -130,6 +131,7 @@ class GroupRounds[ModelT]:
         self._settings = settings
         self._phase: LoopPhase = LoopUnopened()
         self._task = LoopTask()
+        self._process = os.getpid()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
         self._frozen: FrozenCheck | None = None  # likewise
@@ -171,7 +173,7 @@ class GroupRounds[ModelT]:
     def __aiter__(self) -> AsyncIterator[GroupRound[ModelT]]:
         self.claim_steps()
         iterator = _Iterator(self, self._task)
-        weakref.finalize(iterator, self.close)  # `break` drops it at once, and would finalise a generator only later
+        weakref.finalize(iterator, self.drop)  # `break` drops it at once, and would finalise a generator only later
         return iterator
 
     def claim_steps(self) -> None:
@@ -569,6 +571,11 @@ class GroupRounds[ModelT]:
     def last_begun(self) -> int:
         """The last round that the script has got, from 1; 0 before."""
         return 0 if self._round is None else self._round.number + 1
+
+    def drop(self) -> None:
+        """The iterator is gone. A forked child that exits has only a copy of it, and the loop goes on in the parent."""
+        if os.getpid() == self._process:
+            self.close()
 
     def close(self) -> None:
         """End the loop, and load the last common state."""

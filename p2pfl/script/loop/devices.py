@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pfl.errors import UserError
 from p2pfl.node.waits.outlasting import outlast_cancellations
-from p2pfl.sums.trees.torch_metrics import is_metric
+from p2pfl.sums.trees.torch_metrics import devices_of, is_metric
 from p2pfl.wire.arrays import is_torch
 
 __all__ = ["ScriptDevices", "to_its_end"]
@@ -26,7 +26,9 @@ class ScriptDevices:
         self._devices: set[Any] = set()
         if _may_use_device():
             with suppress(UserError):  # the call that reads the tree raises for it, so that the others hear
-                devices = {each.device for each in tensors() if is_torch(each) or is_metric(each)}
+                leaves = list(tensors())
+                devices = {each.device for each in leaves if is_torch(each)}
+                devices.update(*(devices_of(each) for each in leaves if is_metric(each)))
                 self._devices = {each for each in devices if each.type != "cpu"}
 
     def __bool__(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfl.errors import InvalidTree
 
-__all__ = ["has_summed_states", "is_metric", "is_metric_state", "named_states", "with_states"]
+__all__ = ["devices_of", "has_summed_states", "is_metric", "is_metric_state", "named_states", "with_states"]
 
 _STATE = " (metric state)"  # ends the name of a state's leaf; the code below a script's call sees only such names
 
@@ -19,6 +19,11 @@ def is_metric(value: object) -> bool:
     """Whether this is a `Metric` or a `MetricCollection`."""
     library = sys.modules.get("torchmetrics")
     return library is not None and isinstance(value, library.Metric | library.MetricCollection)
+
+
+def devices_of(metric: Any) -> set[Any]:
+    """The devices that have the states. A collection has none of its own."""
+    return {member.device for member in _members(metric).values()}
 
 
 def has_summed_states(metric: Any) -> bool:

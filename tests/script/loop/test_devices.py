@@ -228,6 +228,14 @@ async def test_a_pooled_call_waits_once_in_each_direction():
     assert await only_site(program) == [(list(range(20)), 3)]
 
 
+@pytest.mark.parametrize("device", [DEVICE, "cpu"], ids=["device", "cpu"])
+def test_a_call_knows_the_device_of_a_metric_and_of_a_collection(device):
+    tm = pytest.importorskip("torchmetrics")
+    metric = tm.MeanAbsoluteError().to(device)
+    for given in (metric, tm.MetricCollection({"mae": metric})):
+        assert bool(ScriptDevices(partial(list, [given]))) == (device is DEVICE)
+
+
 async def test_a_cancellation_waits_for_the_thread_that_writes():
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     devices = ScriptDevices(lambda: [torch.zeros(1, device=DEVICE)])

@@ -58,6 +58,7 @@ def scoring(tm):
         return {name: float(score) for name, score in found.items()}, curves
 
 
+@pytest.mark.costly(but=["peers"])
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 def test_scores_are_those_of_scikit_learn_on_all_rows(tm, topology):
     reference = pytest.importorskip("sklearn.metrics")

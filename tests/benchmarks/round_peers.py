@@ -163,7 +163,8 @@ class Layers(torch.nn.Module):
         super().__init__()
         METER.begin()
         if not layers:
-            self.flat = torch.nn.Parameter(torch.empty(weights).normal_(0, 0.02))
+            seeded = torch.Generator().manual_seed(0)  # sites must agree on a bare parameter
+            self.flat = torch.nn.Parameter(torch.empty(weights).normal_(0, 0.02, generator=seeded))
             return
         width = math.isqrt(weights // layers)
         self.linears = torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(layers))

@@ -76,14 +76,17 @@ async def test_an_update_of_few_rows_stays_without_a_policy_file(tmp_path: Path)
 
 
 @pytest.mark.costly
-async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
+async def test_a_site_that_is_nearly_the_whole_secure_sum_stops_or_is_told(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog
 ) -> None:
     def giant(weights: Weights) -> Any:
         return adding(weights)[0], 100_000, {}
 
     course = COURSE.format(course='privacy = "secagg"', more="")
-    await play(tmp_path, course, adding, adding, giant)
+    (refusing := tmp_path / "refusing").mkdir()
+    with pytest.RaisesGroup(pytest.RaisesExc(PolicyError, match="at least 99 % of the rows")):
+        await play(refusing, course, adding, adding, giant)
+    await play(tmp_path, course, adding, adding, giant, unequal_sums=True)
     assert (capsys.readouterr().out + caplog.text).count("of the weight of the masked sum of round 1") == 1
 
 

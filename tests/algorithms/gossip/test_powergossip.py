@@ -97,7 +97,7 @@ def begun(n, rank_of_differences=10):
 
 @pytest.mark.costly
 def test_a_ring_agrees_on_the_mean_whatever_the_rank():
-    for rank, rounds in ((1, 150), (3, 60)):
+    for rank, rounds in ((1, 200), (3, 80)):
         x = begun(8)
         ring = Ring(build("ring", 8), rank, x)
         spread = [ring.spread]
@@ -105,7 +105,7 @@ def test_a_ring_agrees_on_the_mean_whatever_the_rank():
             ring.round()
             spread.append(ring.spread)
         assert all(after <= before for before, after in itertools.pairwise(spread)), "nothing is overshot"
-        assert spread[-1] < 1e-3 * spread[0]
+        assert spread[-1] < 2e-4 * spread[0]  # rank 1 ends at 1.4e-4 to 1.5e-4, as the last bits have it
         assert torch.allclose(torch.stack(ring.x).mean(0), x.mean(0), atol=1e-4)
 
 

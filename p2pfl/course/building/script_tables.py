@@ -11,6 +11,7 @@ from p2pfl.course.files import located, read_tables
 from p2pfl.course.own_code import refuse_own_code
 from p2pfl.course.permission import refuse_code_from_elsewhere
 from p2pfl.course.references import NeedsPermission, code_at_once, refuse_references_of
+from p2pfl.course.shape import CourseShape
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.peer_protocol.size_limit import check_size
 from p2pfl.remedy import Remedy
@@ -20,7 +21,7 @@ from p2pfl.topology.file import dumps, load
 
 __all__ = [
     "REPLACED_SETTINGS", "USED_TABLES", "Tables", "check_file", "chosen_tables", "graph_config", "sites_of",
-    "with_sites",
+    "with_masked_weights", "with_sites",
 ]  # fmt: skip
 
 Tables = dict[str, Any]
@@ -124,3 +125,17 @@ def with_sites(tables: Tables, count: int | None, *, is_default: bool = False) -
                 if len(sites_of(sized := with_settings(tables, {"topology.n": nodes}))) == count:
                     return sized
     return with_sites(with_settings(tables, {"topology.n": count}), count)
+
+
+def with_masked_weights(tables: Tables, *, masked: bool) -> Tables:
+    """Masked gossip mixes scripts equally, since their weights may change or be 0; see `scales_changes`."""
+    settings = CourseShape(tables).settings
+    has_masks = settings.has_secure_sums if settings.names_privacy else masked
+    if not has_masks:
+        return tables
+    given = tables["course"].get("weights", "auto")
+    require(
+        given in ("auto", "equal"),
+        f"course.weights is {given!r}, but under masks a script weighs its own change; leave it out",
+    )
+    return with_settings(tables, {"course.weights": "equal"})

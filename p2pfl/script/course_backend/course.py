@@ -18,6 +18,7 @@ from p2pfl.course.building.script_tables import (
     Tables,
     graph_config,
     sites_of,
+    with_masked_weights,
     with_sites,
 )
 from p2pfl.course.building.seats import build_topology
@@ -83,7 +84,7 @@ class ScriptCourse:
         used["model"] = {"name": OWN_MODEL, "wire": CourseShape(tables).wire}
         used = with_settings(used, {"course.evaluate": "none"})
         if shape.flow == "peers":
-            used = _with_masked_weights(used, masked=masked)
+            used = with_masked_weights(used, masked=masked)
         used = _with_masks(used, shape, self.wording, masked=masked)
         if shape.flow == "peers" and "finish" not in used["course"]:
             with suppress(ConfigError):  # the protection, the graph or the algorithm rules it out
@@ -276,20 +277,6 @@ class ScriptCourse:
         if rounds is None:
             return config
         return replace(config, course=replace(config.course, rounds=rounds, endless=rounds == ENDLESS))
-
-
-def _with_masked_weights(tables: Tables, *, masked: bool) -> Tables:
-    """Masked gossip mixes scripts equally, since their weights may change or be 0; see `scales_changes`."""
-    settings = CourseShape(tables).settings
-    has_masks = settings.has_secure_sums if settings.names_privacy else masked
-    if not has_masks:
-        return tables
-    given = tables["course"].get("weights", "auto")
-    require(
-        given in ("auto", "equal"),
-        f"course.weights is {given!r}, but under masks a script weighs its own change; leave it out",
-    )
-    return with_settings(tables, {"course.weights": "equal"})
 
 
 def _with_masks(tables: Tables, shape: CourseShape, wording: Wording, *, masked: bool) -> Tables:

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.kit import ELEVENTH, TENTH, p2pfl, unpacked
+from tests.releases.kit import ELEVENTH, TENTH, TWELFTH, p2pfl, unpacked
 from tests.releases.test_releases import equal, model
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(autouse=True, params=[TENTH, ELEVENTH], ids=["10", "11"])
+@pytest.fixture(autouse=True, params=[TENTH, ELEVENTH, TWELFTH], ids=["10", "11", "12"])
 def home(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("functions", tmp_path, request.param))
 

@@ -12,7 +12,7 @@ from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.peer_protocol.members import Hosts
-from tests.releases.kit import EIGHTH, ELEVENTH, FIFTH, NINTH, SEVENTH, TENTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, FIFTH, NINTH, SEVENTH, TENTH, TWELFTH, unpacked
 
 
 def hosts_of(name, home, release=FIFTH):
@@ -22,7 +22,7 @@ def hosts_of(name, home, release=FIFTH):
 
 
 @pytest.mark.parametrize(
-    "release", [FIFTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH], ids=["5", "7", "8", "9", "10", "11"]
+    "release", [FIFTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH], ids=["5", "7", "8", "9", "10", "11", "12"]
 )
 async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
     async def program(group, number):
@@ -31,7 +31,8 @@ async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
         return first, await group.sum({"examples": 0}), group.step
 
     hosts = hosts_of("finished", tmp_path, release)
-    accept = ["changed_run"] * (release is ELEVENTH)  # From format 11 on, a run knows the arguments of its script.
+    # From format 11 on, a run knows the arguments of its script.
+    accept = ["changed_run"] * (release in (ELEVENTH, TWELFTH))
     assert await hosts.start(1, program, accept=accept) == (([6] * 3, 11, 3), {"examples": 30}, 12)
 
 

@@ -16,7 +16,7 @@ from tests.studies.scripts.test_partners import asked
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[TWELFTH, *RELEASES[12:]], ids=lambda release: release.name)
+@pytest.fixture(params=RELEASES[RELEASES.index(TWELFTH) :], ids=lambda release: release.name)
 def program(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("kept", tmp_path, request.param))
     return SimpleNamespace(**stored_program("kept_program.py"))

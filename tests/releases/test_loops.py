@@ -19,7 +19,7 @@ from p2pfl.peer_protocol.calls.results import GroupState
 from p2pfl.peer_protocol.calls.succession import successor
 from p2pfl.peer_protocol.member.runs import KeptRun
 from tests.peer_protocol.members import Hosts
-from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, SEVENTH, SIXTH, TENTH, TWELFTH, unpacked
 from tests.releases.stored_programs import stored_program
 from tests.sweeps import sweep
 
@@ -179,7 +179,7 @@ async def test_a_mean_that_was_only_endorsed_is_committed(tmp_path):
     assert_models(await run.restart(), expected(4, 6, 0.5))
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, TENTH, ELEVENTH], ids=["6", "7", "10", "11"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, TENTH, ELEVENTH, TWELFTH], ids=["6", "7", "10", "11", "12"])
 def test_a_voter_accepts_the_state_that_only_others_have_endorsed(release, tmp_path):
     """It builds the state anew, and must arrive at the very bytes that the release has proposed."""
     run = StoredRun("endorsed", tmp_path, release)
@@ -234,7 +234,7 @@ def leaves(value, path=""):
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
 @pytest.mark.parametrize(
-    "release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH], ids=["6", "7", "8", "9", "10", "11"]
+    "release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH], ids=["6", "7", "8", "9", "10", "11", "12"]
 )
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""

@@ -8,8 +8,9 @@ import pytest
 from opacus.accountants import PRVAccountant
 
 import p2pfl
-from tests.releases.kit import EIGHTH, ELEVENTH, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, TWELFTH, unpacked
 from tests.releases.stored_programs import stored_program
+from tests.sweeps import full
 
 pytestmark = [
     pytest.mark.slow,
@@ -17,7 +18,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=[EIGHTH, pytest.param(ELEVENTH, marks=pytest.mark.full)], ids=["8", "11"])
+@pytest.fixture(params=[EIGHTH, full(ELEVENTH), full(TWELFTH)], ids=["8", "11", "12"])
 def start(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("noise", tmp_path, request.param))
     # One site of the stored run has voided its epsilon, and goes on only with that word.

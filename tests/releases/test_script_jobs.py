@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pfl.studies.sites.control import SiteClient
-from tests.releases.kit import ELEVENTH, NINTH, TENTH, unpacked
+from tests.releases.kit import ELEVENTH, NINTH, TENTH, TWELFTH, unpacked
 from tests.studies.scripts.kit import ScriptSites
 from tests.studies.scripts.test_jobs import check_run
 from tests.sweeps import full
@@ -26,7 +26,7 @@ class StoredSites(ScriptSites):
 
 
 @pytest.mark.xdist_group("stored-jobs")  # both samples have one address
-@pytest.mark.parametrize("release", [NINTH, full(TENTH), full(ELEVENTH)], ids=["9", "10", "11"])
+@pytest.mark.parametrize("release", [NINTH, full(TENTH), full(ELEVENTH), full(TWELFTH)], ids=["9", "10", "11", "12"])
 def test_a_finished_job_is_fetched_and_a_killed_one_goes_on(release, tmp_path):
     jobs = json.loads((unpacked("script_jobs", tmp_path, release) / "jobs.json").read_text())
     (tmp_path / "north" / "hold-fold0-0").touch()

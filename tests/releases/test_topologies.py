@@ -12,7 +12,7 @@ from p2pfl.script.course_backend.record import RunHome, homes_in, upgrade_runs
 from p2pfl.script.course_backend.results import outcomes_in
 from p2pfl.script.loop.last_start import LastStart, have_all_ended
 from tests.preloaded import NODE
-from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, p2pfl, unpacked
+from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, TWELFTH, p2pfl, unpacked
 from tests.script.course_backend.test_table import SITES, check_results, options_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.sockets(patient=True)]
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.socket
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("topology", ["star", pytest.param("ring", marks=pytest.mark.full)])
-@pytest.mark.parametrize("samples", [EIGHTH, NINTH, TENTH, ELEVENTH], ids=["8", "9", "10", "11"])
+@pytest.mark.parametrize("samples", [EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH], ids=["8", "9", "10", "11", "12"])
 def test_a_stopped_run_goes_on(samples, topology, tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("topologies", tmp_path, samples))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))

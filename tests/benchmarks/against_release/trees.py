@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "4dedb675"
+RELEASE = "f7fb6bae"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -71,6 +71,7 @@ def test_a_users_own_test_passes_without_the_settings_of_this_project(tmp_path: 
     ],
     ids=["ring", "star"],
 )
+@pytest.mark.costly(but=["ring"])
 def test_launch_follows_the_topology_of_the_script(arguments: str) -> None:
     Path("script.py").write_text(SCRIPT.format(arguments=arguments))
     done = run_python("-m", "p2pfl", "launch", "3", "script.py")

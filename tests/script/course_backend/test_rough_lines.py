@@ -119,7 +119,7 @@ async def calm_and_rough(column, rough, folder, monkeypatch, **arguments):
     return run
 
 
-@pytest.mark.costly(but=["peers-in-pieces-site2", "star-site2", "ring-site0"])
+@pytest.mark.costly(but=["peers-in-pieces-site2", "star-site2"])
 @pytest.mark.parametrize("rough", ["site0", "site2"])  # the first site leads, and gives its weights
 @pytest.mark.parametrize("column", COLUMNS)
 async def test_first_weights_updates_and_means_arrive(column, rough, tmp_path, monkeypatch):

@@ -40,6 +40,7 @@ def digest_at(sites, name):
     return view.offers[0].digest
 
 
+@pytest.mark.costly
 def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(sites, capsys):
     began = time.time()
     first_site = next(view.name for view in sites["anna"].sites() if not view.is_own)

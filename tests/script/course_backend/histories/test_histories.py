@@ -26,6 +26,7 @@ ALL = {0, 1, 2, 3}
 
 
 @pytest.mark.slow
+@pytest.mark.costly(but=[f"{topology}-1" for topology in TOPOLOGIES])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_a_history_keeps_the_contract(topology, seed):

@@ -35,7 +35,7 @@ def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     )
     if file and CourseShape(written).model_name == SCRIPT_MODEL:
         with loading():
-            from p2pfl.script.course_backend.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
+            from p2pfl.script.course_backend.serving.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
         return coordinator_command(["--course", file, *arguments], preset)
     death = supervise(arguments)
     if isinstance(death, Exit):

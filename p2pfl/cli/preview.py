@@ -234,7 +234,7 @@ def _checked_file(options: CheckOptions) -> Config[Any]:
     file = Path(options.course)
     if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
         from p2pfl.course.building.script_tables import chosen_tables, with_sites  # noqa: PLC0415 - loads the node
-        from p2pfl.script.course_backend.course import ScriptCourse  # noqa: PLC0415 - loads torch
+        from p2pfl.script.course_backend.run.course import ScriptCourse  # noqa: PLC0415 - loads torch
 
         config = ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()
         refusal = why_not_script(config)

@@ -19,7 +19,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.steering import Steering
+from p2pfl.rounds.script_hooks import ScriptHooks
 
 __all__ = ["ScriptLearner"]
 
@@ -88,20 +88,20 @@ class ScriptLearner(Learner):
     """Hands the trainings that a script can make to the seat's plain learner, and refuses all other work."""
 
     plain: Learner = field(kw_only=True)
-    steering: Steering = field(kw_only=True)
+    script: ScriptHooks = field(kw_only=True)
     turns: list[None] | None = field(default=None, kw_only=True)
     """One entry for each training that is still allowed; see `allowing`. None: any number."""
 
     @classmethod
-    def of(cls, plain: Learner, steering: Steering) -> ScriptLearner:
+    def of(cls, plain: Learner, script: ScriptHooks) -> ScriptLearner:
         """The learner that the algorithm gets in place of a plain one."""
         parts = {each.name: getattr(plain, each.name) for each in fields(plain) if each.init}
-        unknown = {name: _not_given(steering, f"train.{name}", _why_unknown(name)) for name in _SCRIPT_CHOOSES}
-        parts["train"] = _ScriptSpec(**unknown, measured_rate=partial(_measured_rate, plain, steering))
+        unknown = {name: _not_given(script, f"train.{name}", _why_unknown(name)) for name in _SCRIPT_CHOOSES}
+        parts["train"] = _ScriptSpec(**unknown, measured_rate=partial(_measured_rate, plain, script))
         if plain.shard is not None:
             only_weight = "a script tells only its weight; use `num_examples` of the training's result"
-            parts["shard"] = _RowsNotGiven(partial(_refuse, steering, f"reads the site's examples, but {only_weight}"))
-        return cls(**parts, plain=plain, steering=steering)
+            parts["shard"] = _RowsNotGiven(partial(_refuse, script, f"reads the site's examples, but {only_weight}"))
+        return cls(**parts, plain=plain, script=script)
 
     @property
     def is_script(self) -> bool:
@@ -125,12 +125,12 @@ class ScriptLearner(Learner):
         self._take_turn()
         self._check_parts(memory, task)
         spec = self._applied(train or self.train)
-        if (drift is not None or spec.proximal or spec.momentum) and self.steering.why_no_hooks:
-            _refuse(self.steering, f"changes the steps of the optimizer, {self.steering.why_no_hooks}")
+        if (drift is not None or spec.proximal or spec.momentum) and self.script.why_no_hooks:
+            _refuse(self.script, f"changes the steps of the optimizer, {self.script.why_no_hooks}")
         plain = replace(self.plain, compute=self.compute, salt=self.salt)
         found = await plain.fit(params, round, drift=drift, train=spec, use=use)
         no_loss = f"which a script does not tell; use another algorithm, {_OWN_MODEL}"
-        found = replace(found, loss=_not_given(self.steering, "the loss of the training", no_loss))
+        found = replace(found, loss=_not_given(self.script, "the loss of the training", no_loss))
         if self.by_step_length or not found.num_examples:  # a script with the weight 0 has made no step that counts
             return found
         return replace(found, steps=self._measured_steps())
@@ -140,17 +140,17 @@ class ScriptLearner(Learner):
             return
         if not self.turns:
             shared = "which would share the script's optimizer and its curve with the first"
-            _refuse(self.steering, f"asks for a second training, {shared}; use another algorithm, {_OWN_MODEL}")
+            _refuse(self.script, f"asks for a second training, {shared}; use another algorithm, {_OWN_MODEL}")
         self.turns.pop()
 
     def _check_parts(self, memory: Tensor | None, task: Task | None) -> None:
         if memory is not None:
             cure = "leave out `memory`, and build the optimizer before the script's loop"
-            _refuse(self.steering, f"keeps the state of the optimizer, which belongs to the script; {cure}")
+            _refuse(self.script, f"keeps the state of the optimizer, which belongs to the script; {cure}")
         has_own_rows = self.shard is None or isinstance(cast("object", self.shard), _RowsNotGiven)
         if task is not None or self.model is not self.plain.model or not has_own_rows:
             changes = "changes the loss, the model or the examples, which only the script has"
-            _refuse(self.steering, f"{changes}; use another algorithm, {_OWN_MODEL}")
+            _refuse(self.script, f"{changes}; use another algorithm, {_OWN_MODEL}")
 
     def _applied(self, asked: TrainSpec) -> TrainSpec:
         """The plain learner's settings, with those that the algorithm has changed."""
@@ -161,26 +161,26 @@ class ScriptLearner(Learner):
                 continue
             if name not in _APPLIED:
                 cure = f"set it in the script and not in the algorithm, {_OWN_MODEL}"
-                _refuse(self.steering, f"sets train.{name}, which a script never sees; {cure}")
+                _refuse(self.script, f"sets train.{name}, which a script never sees; {cure}")
             changes[name] = value
         return replace(self.plain.train, **changes)
 
     def _measured_steps(self) -> Any:
-        watched = self.steering.watched
+        watched = self.script.watched
         if watched.steps or not watched.why_no_rate:  # only an empty update has a rate without a step
             return watched.steps
         unseen = "but has seen none; update the model with a class of torch.optim"
-        return _not_given(self.steering, "the number of steps", self.steering.why_no_hooks or unseen)
+        return _not_given(self.script, "the number of steps", self.script.why_no_hooks or unseen)
 
     async def figures(self, params: Tensor, shard: Shard) -> dict[str, float]:
         """A script pools its metrics itself."""
         return {}
 
     async def evaluate(self, params: Tensor, shard: Shard, *, own: bool = True) -> NoReturn:
-        _refuse(self.steering, f"measures a loss, which only the script can; use another algorithm, {_OWN_MODEL}")
+        _refuse(self.script, f"measures a loss, which only the script can; use another algorithm, {_OWN_MODEL}")
 
     async def _run[ResultT](self, job: Job[ResultT], what: str) -> NoReturn:
-        _refuse(self.steering, f"runs the model, which only the script can; use another algorithm, {_OWN_MODEL}")
+        _refuse(self.script, f"runs the model, which only the script can; use another algorithm, {_OWN_MODEL}")
 
 
 def _is_same(value: object, usual: object) -> bool:
@@ -193,22 +193,22 @@ def _why_unknown(name: str) -> str:
     return f"which a script does not tell; use `steps` of the training's result, {_OWN_MODEL}"
 
 
-def _measured_rate(plain: Learner, steering: Steering) -> float:
+def _measured_rate(plain: Learner, script: ScriptHooks) -> float:
     """The rate whose product with the steps of the last training is the way that a gradient of 1 has moved a weight."""
     if plain.by_step_length:  # the steps are then measured in this unit, whatever the script's rate and momentum
         return plain.train.lr
-    watched = steering.watched
+    watched = script.watched
     if watched.why_no_rate:
-        _refuse(steering, f"calculates with the learning rate, {steering.why_no_hooks or watched.why_no_rate}")
+        _refuse(script, f"calculates with the learning rate, {script.why_no_hooks or watched.why_no_rate}")
     return watched.rate
 
 
-def _not_given(steering: Steering, number: str, why: str) -> Any:
-    return _NotGiven.refusing(partial(_refuse, steering, f"calculates with {number}, {why}"))
+def _not_given(script: ScriptHooks, number: str, why: str) -> Any:
+    return _NotGiven.refusing(partial(_refuse, script, f"calculates with {number}, {why}"))
 
 
-def _refuse(steering: Steering, deed: str) -> NoReturn:
+def _refuse(script: ScriptHooks, deed: str) -> NoReturn:
     """The script is told directly, since a course goes on without an update whose training has raised."""
     error = ConfigError(f"the algorithm of course.name {deed}")
-    steering.on_refusal(error)
+    script.refuse(error)
     raise error

@@ -392,7 +392,7 @@ class Group:
         options = placed(self._options)
         require(options.has_course, 'peers have no server; give this Group the topology of its sites, such as "star"')
         require(not options.may_be_left_out, "a server cannot consent for its sites; give may_be_left_out to each site")
-        from p2pfl.script.course_backend.own_server import serve  # noqa: PLC0415 - loads torch
+        from p2pfl.script.course_backend.serving.own_server import serve  # noqa: PLC0415 - loads torch
 
         serving = asyncio.create_task(serve(options))
         await outlast_cancellations(serving, hurry=serving.cancel)
@@ -513,7 +513,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
 
 
 def _peer_entry(options: GroupOptions) -> ProcessEntry[Any]:
-    from p2pfl.script.loop.entry import GroupEntry  # noqa: PLC0415 - a site with a server needs no votes
+    from p2pfl.script.peer_backend.entry import GroupEntry  # noqa: PLC0415 - a site with a server needs no votes
 
     return GroupEntry(options)
 
@@ -521,7 +521,7 @@ def _peer_entry(options: GroupOptions) -> ProcessEntry[Any]:
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """The stay with a server or in gossip."""
     with worded_for(options.wording):
-        from p2pfl.script.course_backend.entry import CourseEntry  # noqa: PLC0415 - peers run without torch
+        from p2pfl.script.course_backend.site.entry import CourseEntry  # noqa: PLC0415 - peers run without torch
 
         return CourseEntry(options)
 

@@ -193,7 +193,7 @@ def main():
     options = parser.parse_args()
     for name in (
         "torch._dynamo",
-        "p2pfl.script.course_backend.entry",
+        "p2pfl.script.course_backend.site.entry",
         "p2pfl.algorithms.gossip.dpsgd",
     ):  # for all sites
         importlib.import_module(name)

@@ -11,8 +11,9 @@ import p2pfl
 from p2pfl.course.status import curve
 from p2pfl.node.waits import pace
 from p2pfl.peer_protocol.status import curves, pooled, round_record
-from p2pfl.script.course_backend import call_member, means, results
-from p2pfl.script.course_backend.record import RunHome
+from p2pfl.script.course_backend.pooling import call_member
+from p2pfl.script.course_backend.run import contributors, results
+from p2pfl.script.course_backend.run.record import RunHome
 from p2pfl.sim.loop import VirtualLoop
 from p2pfl.sums import sum_record
 from p2pfl.sums.masked import pledges
@@ -31,8 +32,8 @@ SMALL = [
     (call_member, "_KEPT_PROMISES", 8),
     (results, "_RECENT", 8),
     (pace, "_RECENT", 8),
-    (means, "_KEPT", 6),
-    (means, "_SLACK", 2),
+    (contributors, "_KEPT", 6),
+    (contributors, "_SLACK", 2),
 ]
 
 
@@ -81,8 +82,8 @@ def test_nothing_grows_with_the_rounds_and_no_thread_stays(topology, tmp_path, m
 
 @pytest.mark.costly
 def test_the_tally_of_a_star_still_counts_the_means_whose_entries_are_gone(tmp_path, monkeypatch):
-    monkeypatch.setattr(means, "_KEPT", 2)
-    monkeypatch.setattr(means, "_SLACK", 1)
+    monkeypatch.setattr(contributors, "_KEPT", 2)
+    monkeypatch.setattr(contributors, "_SLACK", 1)
 
     async def site():
         async with new_group(may_be_left_out=True) as group:
@@ -95,6 +96,6 @@ def test_the_tally_of_a_star_still_counts_the_means_whose_entries_are_gone(tmp_p
 
     settings = {"nodes": 4, "topology.family": "star", "unmasked": True}
     course, *_ = run_sites(OnUsersNodes("star"), site, settings, tmp_path)
-    stored = means.StoredMeans(course, RunHome(tmp_path / "server/state/courses/_"))
-    assert stored.record_for(4, 5).tally == means.MissTally(6, ((4, 2),), 0)
+    stored = contributors.StoredContributors(course, RunHome(tmp_path / "server/state/courses/_"))
+    assert stored.record_for(4, 5).tally == contributors.MissTally(6, ((4, 2),), 0)
     assert stored.record_for(4, 5).seats == (1, 2, 3, 4) and not stored.record_for(4, 0).seats

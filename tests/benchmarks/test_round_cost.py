@@ -39,7 +39,9 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     if program in topology_cost.WITH_FLOWER:
         pytest.importorskip("flwr")
-    with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.course_backend.entry", "tests.benchmarks.topology_cost"):
+    with forking_group_leaders(
+        *GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"
+    ):
         figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
     assert all(map(math.isfinite, figures))
     assert 0 < figures.held <= figures.peak + 2**20  # the kernel counts pages for each core, and sums them up late
@@ -55,7 +57,9 @@ def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monke
 
     weights = 10_000_000
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    with forking_group_leaders(*GROUP, *NODE, "p2pfl.script.course_backend.entry", "tests.benchmarks.topology_cost"):
+    with forking_group_leaders(
+        *GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"
+    ):
         empty = peak(3, 1000)
         models = {sites: (peak(sites, weights) - empty) / (4 * weights) for sites in (3, 4, 12)}
     assert all(3 <= each <= 4 for each in models.values()), models

@@ -145,7 +145,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "course.hosting.own_files": "a course that has been read before",
     "course.simulation.arguments": "a user's program",
     "script.simulation.settings": "a user's program, options or course file",
-    "script.course_backend.course": "a course that has been read before",
+    "script.course_backend.run.course": "a course that has been read before",
     "script.course_backend.options": "the name of an algorithm that has been read before",
     "studies.consent.review": "peers, checked there",
     "studies.service.serve": "a constant",

@@ -26,8 +26,8 @@ from p2pfl.course.options import parse_options
 from p2pfl.course.policy.rules import SiteFacts, breaches
 from p2pfl.course.simulation.run import Outcome
 from p2pfl.privacy.policy_reader import read_policy
-from p2pfl.script.course_backend.coordinator import CoordinatorOptions
 from p2pfl.script.course_backend.options import with_course_settings
+from p2pfl.script.course_backend.serving.coordinator import CoordinatorOptions
 from p2pfl.terminal.parser import parse
 from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK

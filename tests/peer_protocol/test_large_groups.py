@@ -8,7 +8,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.node import Node
-from p2pfl.script.course_backend.means import MeanBook
+from p2pfl.script.course_backend.run.contributors import ContributorLog
 from p2pfl.script.simulation.process_state import ProcessSwitch
 from p2pfl.sums.sliced import slicing
 from tests.benchmarks.large_groups import script_phases
@@ -60,5 +60,5 @@ def test_the_start_and_the_end_of_peers_grow_no_faster_than_their_links(monkeypa
 
 @pytest.mark.costly
 def test_the_sites_of_a_star_do_not_count_all_seats_after_each_change():
-    small, large = (calls_in_a_run(sites, "star", (MeanBook, "server_of")) for sites in (4, 8))
+    small, large = (calls_in_a_run(sites, "star", (ContributorLog, "server_of")) for sites in (4, 8))
     assert 0 < large["server_of"] <= 2.5 * small["server_of"]

@@ -28,13 +28,13 @@ from p2pfl.peer_protocol.member.own_node import GroupNetwork
 from p2pfl.peer_protocol.member.site_rules import checked_policy
 from p2pfl.script.blocking import LoopThread
 from p2pfl.script.local.objects import LocalObjects
-from p2pfl.script.loop.entry import GroupEntry
-from p2pfl.script.peer_backend.loop_calls import LoopCalls
+from p2pfl.script.peer_backend.entry import GroupEntry
+from p2pfl.script.peer_backend.loop_calls import committed_model
 from p2pfl.script.places.placing import placed
 from p2pfl.script.places.simulated import SIMULATING, refuse_in_simulation
-from p2pfl.script.ranks.entry import RankEntry, SpeakersNode
+from p2pfl.script.ranks.calls import RankCalls
+from p2pfl.script.ranks.entry import RankEntry, RankZeroNode
 from p2pfl.script.ranks.rounds import RankRounds
-from p2pfl.script.ranks.voice import SiteVoice
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.wire.tensor import TensorSpec
 from tests.peer_protocol.members import Hosts
@@ -107,9 +107,8 @@ async def test_a_leader_without_the_last_state_makes_no_step():
 
 
 def test_a_loop_that_the_group_has_forgotten_has_no_model():
-    program = Mock(member=Mock(state=GroupState()))
     with pytest.raises(UserError, match="run="):
-        _ = LoopCalls(program, Mock(count=1)).common
+        committed_model(Mock(state=GroupState()), stage=1)
 
 
 # -- a script's mistakes -----------------------------------------------------------------------------------------------
@@ -178,7 +177,7 @@ async def test_overlap_is_a_switch():
 
 
 @pytest.mark.smoke
-async def test_a_loop_that_was_left_ends_the_wait_for_its_travelling_mean():
+async def test_a_loop_that_was_left_ends_the_wait_for_its_pending_mean():
     async def program(group, number):
         rounds = aiter(group.rounds(np.zeros(8), 4, overlap=True))
         if number:
@@ -360,15 +359,15 @@ def test_a_saved_object_needs_one_of_its_kind_in_the_script(saved, said):
 
 async def test_only_rank_0_has_the_node_and_the_invitation():
     with pytest.raises(AttributeError, match=r"group\.node\.peers"):
-        _ = SpeakersNode("id", "name").peers
-    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False), Mock())
+        _ = RankZeroNode("id", "name").peers
+    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(is_rank_zero=False), Mock())
     with pytest.raises(UserError, match="only rank 0"):
         entry.invitation()
 
 
 async def test_a_rank_gets_the_reason_why_its_site_has_no_index():
-    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False), Mock())
-    entry._voice.facts = SimpleNamespace(place="this host is not in peers")
+    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(is_rank_zero=False), Mock())
+    entry._calls.facts = SimpleNamespace(place="this host is not in peers")
     with pytest.raises(ConfigError, match="not in peers"):
         _ = entry.index
 
@@ -382,9 +381,9 @@ async def test_a_rank_that_has_left_a_loop_makes_no_further_round():
 
 
 async def test_the_ranks_make_one_call_at_a_time():
-    voice = SiteVoice(SimpleNamespace(), None)
-    first = asyncio.create_task(voice.together(lambda: asyncio.sleep(1, "result")))
+    calls = RankCalls(SimpleNamespace(), None)
+    first = asyncio.create_task(calls.together(lambda: asyncio.sleep(1, "result")))
     await asyncio.sleep(0)
     with pytest.raises(UserError, match="another call"):
-        await voice.together(lambda: asyncio.sleep(1))
+        await calls.together(lambda: asyncio.sleep(1))
     assert await first == "result"

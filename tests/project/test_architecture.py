@@ -109,6 +109,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "bounded", "fields", "including", "other_than", "one_of", "only", "_idle", "_only_with", "_without",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
+    "NoScript", "ScriptTraits",  # the hooks of a course without a script, which have no state
     "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind", "Rule",  # frozen declarations
     "_Catalogue",  # of names
     "default_modes",  # a decorator
@@ -287,7 +288,7 @@ WITHIN = {  # from the top down; "" is the files of the folder itself
         "message_flow", "policy", "progress", "building", "",
     ),
     "script": (
-        "simulation", "", "course_backend", "stored", "ranks", "places", "loop", "peer_backend", "backend", "local",
+        "simulation", "", "course_backend", "peer_backend", "stored", "ranks", "places", "loop", "backend", "local",
         "stop_checks",
     ),
 }  # fmt: skip
@@ -302,6 +303,14 @@ def test_the_folders_of_a_product_import_downwards(module: Module) -> None:
         for name, _, _ in module.ours:
             other = BY_NAME[name]
             assert other.folder != module.folder or floor(other) >= floor(module), f"it imports {name}"
+
+
+@each_module
+def test_neither_back_end_imports_the_other(module: Module) -> None:
+    back_ends = ("script.course_backend", "script.peer_backend")
+    if module.name.startswith(back_ends):
+        [other] = [each for each in back_ends if not module.name.startswith(each)]
+        assert not [name for name, _, _ in module.ours if name.startswith(other)]
 
 
 @each_module
@@ -376,6 +385,57 @@ def _calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
             yield from (call for part in now for call in ast.walk(part) if isinstance(call, ast.Call))
         else:
             yield from _calls_at_import(child)
+
+
+BUILT_WHOLE = {
+    "CourseLoop", "CourseOpener", "CourseProgram", "GroupRounds", "LoopCalls", "NodeHooks", "OpenLoop", "PeerOpener",
+    "RankRounds", "ScriptSeat", "SiteHooks", "TrainingChecks",
+}  # fmt: skip
+
+
+def _assigned(node: ast.AST) -> Iterator[ast.Attribute]:
+    return (each for each in ast.walk(node) if isinstance(each, ast.Attribute) and isinstance(each.ctx, ast.Store))
+
+
+def test_the_objects_of_a_loop_are_whole_when_they_are_built() -> None:
+    classes = {cls.name: cls for module in MODULES for cls in module.classes if cls.name in BUILT_WHOLE}
+    assert classes.keys() == BUILT_WHOLE
+
+    def built(cls: ast.ClassDef) -> set[str]:
+        names = {name for base in classes.keys() & re.findall(r"\w+", " ".join(map(ast.unparse, cls.bases))) for name in built(classes[base])}
+        for child in cls.body:
+            if isinstance(child, ast.AnnAssign) and cls.decorator_list:  # a field of a dataclass
+                names.add(child.target.id)
+            elif isinstance(child, ast.FunctionDef) and child.name in ("__init__", "__post_init__"):
+                bare = [each for each in ast.walk(child) if isinstance(each, ast.AnnAssign) and each.value is None]
+                assert not bare, f"{cls.name} only declares {ast.unparse(bare[0])}"
+                names.update(each.attr for each in _assigned(child))
+        return names
+
+    for cls in classes.values():
+        own = {each.attr for each in _assigned(cls) if ast.unparse(each.value) == "self"}
+        assert not own - built(cls), cls.name
+
+
+OF_A_SCRIPTS_HOOKS = re.compile(r"script_of\(|(^|\.)_?(script|hooks)$")
+OWNED_ANSWERS = {"may_leave", "wants_training", "is_withdrawn", "why_no_hooks", "watched", "lacks_weights", "patience"}
+
+
+@each_module
+def test_only_their_owners_change_the_answers_of_a_script(module: Module) -> None:
+    """An owner notifies of a change by itself. Any other writer would have to remember that."""
+    for target in _assigned(module.tree):
+        owner = ast.unparse(target.value)
+        if "rounds.script_hooks" in {name for name, _, _ in module.ours} and module.folder != "script":
+            assert not OF_A_SCRIPTS_HOOKS.search(owner), ast.unparse(target)
+        if module.name.startswith("script.course_backend") and target.attr in OWNED_ANSWERS:
+            assert owner in ("self", "self._sent"), ast.unparse(target)  # the latter is a record of one update
+
+
+@each_module
+def test_the_parts_of_a_site_do_not_get_its_whole_seat(module: Module) -> None:
+    if module.package == "script.course_backend.site" and module.path.stem not in ("entry", "opening", "hooks"):
+        assert "script.course_backend.seat" not in {name for name, _, _ in module.ours}
 
 
 # -- budgets -----------------------------------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ import pytest
 
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.formats.door import upgraded
-from p2pfl.script.course_backend.record import RunHome, homes_in, upgrade_runs
-from p2pfl.script.course_backend.results import outcomes_in
+from p2pfl.script.course_backend.run.record import RunHome, homes_in, upgrade_runs
+from p2pfl.script.course_backend.run.results import outcomes_in
 from p2pfl.script.loop.last_start import LastStart, have_all_ended
 from tests.preloaded import NODE
 from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, TWELFTH, p2pfl, unpacked

@@ -35,7 +35,7 @@ def test_every_kind_of_a_course_but_nothing_is_in_one_row_of_the_table():
         f"p2pfl.peer_protocol.calls.{name}" for name in ("step_messages", "absentees", "outlier_news", "incomplete")
     }
     of_scripts = {
-        f"p2pfl.script.course_backend.{name}" for name in ("messages", "sum_messages")
+        f"p2pfl.script.course_backend.{name}" for name in ("run.messages", "pooling.sum_messages")
     }  # allowed by `own_kinds`
     of_scripts.add("p2pfl.script.backend.first_comparison")
     of_services = {f"p2pfl.studies.runners.{name}" for name in ("script_progress", "stopped_jobs")}  # in no course

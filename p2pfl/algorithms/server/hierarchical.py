@@ -33,6 +33,7 @@ from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, UpdateLate, number
 from p2pfl.rounds.requirement import UNSET, Requirement, only
+from p2pfl.rounds.script_hooks import MadeMean, script_of
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.attempts import RoundAttempts
 from p2pfl.rounds.server.client import Trainer, duties_of
@@ -43,7 +44,6 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.rounds.server.wrappers.optimized import optimized
-from p2pfl.rounds.steering import MadeMean, note_mean
 from p2pfl.system.offload import offload
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.tensor import Tensors
@@ -206,7 +206,7 @@ class Edge(Remembering):
                 collected = await self._collect_from_sites(node, await self._request(central, progress))
                 progress = await _advanced(node, central, progress, collected)
                 mean = MadeMean(progress.round, collected.senders, float(collected.num_examples), progress.params)
-                await note_mean(node, mean)
+                await script_of(node).note_mean(mean)
                 if progress.round == last and not progress.weight:  # not saved, so that this round can be tried again
                     return Update.abstention(outer_round)
                 self._saved_key = key

@@ -11,7 +11,7 @@ from p2pfl.course.policy.terms import Terms
 from p2pfl.course.runs.run_folder import RunMark
 from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
 from p2pfl.sums.masked.member import signer_of
@@ -32,7 +32,7 @@ def exchanging_consents(
 
     `leader_seat`: gives the seat that leads the sums, or None while there is none.
     """
-    if not terms.waits_for_sites or steering_of(node) is not None:  # a script's run has a rule for all its sums
+    if not terms.waits_for_sites or script_of(node).traits.owns_run:  # a script's run has a rule for all its sums
         yield
         return
 

@@ -43,7 +43,7 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import is_import_path, is_named
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.topology.file import Member, loads
 
@@ -180,7 +180,7 @@ class Founder:
         if first is not None:
             return await self.opener.bare(config, seat, first, like)
         require(
-            config.model.name != OWN_MODEL or steering_of(self.node) is not None,
+            config.model.name != OWN_MODEL or script_of(self.node).traits.owns_training,
             f"model.name is {OWN_MODEL!r}, but no site can bring this node a model; name one, or for scripts with a "
             "p2pfl.Group, start their server with p2pfl node SCRIPT",
         )
@@ -311,7 +311,7 @@ class Founder:
             node.add(allocator, SourceServer(sources_of(config)))
             node.members.given_up = allocator.given_up
             self.seat_allocator = allocator
-            has_warned = steering_of(node) is not None  # a script's server gives its seats before the course begins
+            has_warned = script_of(node).traits.owns_run  # a script's server gives its seats before the course begins
             takes_addresses = config.shape.settings.is_elected  # among peers, --gone may also name hosts
             if not has_warned and not takes_addresses:
                 allocator.warn_of_unknown_gone()

@@ -54,9 +54,9 @@ from p2pfl.rounds.algorithm import HoldsModel, HoldsResult, Resumes
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.script_learner import ScriptLearner
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.system.offload import HUGE, offload
 
@@ -194,12 +194,12 @@ class ModelRun(SeatRun):
             compute = SecretSeeds(compute, secret)
         if config.shape.settings.is_elected:
             return self._measuring_roles(compute)
-        steering = steering_of(self.node)
+        script = script_of(self.node)
         # A script cannot begin such a course, but a stored one ends as it has begun.
-        if steering is None or why_not_script(config):
+        if not script.traits.owns_training or why_not_script(config):
             return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
         context = setup.context(seat, compute, journal=kept.journal, floors=self.floors)
-        return roles_of(setup.algorithm, replace(context, learner=ScriptLearner.of(context.learner, steering)))
+        return roles_of(setup.algorithm, replace(context, learner=ScriptLearner.of(context.learner, script)))
 
     def _measuring_roles(self, compute: Compute) -> tuple[object, ...]:
         """The roles of a peer that measures the common model on its own data."""
@@ -266,7 +266,7 @@ class ModelRun(SeatRun):
                 self.node.emit(MeasuredLocally(round + 1, {"train_loss": result.loss}))
 
         fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
-        is_script = steering_of(self.node) is not None
+        is_script = script_of(self.node).traits.owns_training
         functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks, is_script=is_script)
         functions.observed = self._soundness.watch.observe
         functions.begun = begun

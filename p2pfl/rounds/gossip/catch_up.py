@@ -27,7 +27,7 @@ from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.system.offload import offload
 from p2pfl.text import joined
 from p2pfl.wire.message import Message, Request
@@ -157,8 +157,7 @@ class CatchUp:
                 patience = min(patience, last - loop.time())
             elif self.is_scripted and loop.time() >= last + _FIRST_WEIGHTS_SECONDS:
                 break  # all scripts have reached their loops, so a neighbour that never shows up has died
-        steering = steering_of(node)
-        if not linked and not (steering is not None and steering.awaits_company()):
+        if not linked and not script_of(node).awaits_company:
             node.emit(WentOnAlone(round + 1, tuple(sorted(wanted))))
         return None
 

@@ -5,6 +5,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -28,7 +29,7 @@ from p2pfl.rounds.gossip.group_pace import GroupPace
 from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered, steering_of
+from p2pfl.rounds.script_hooks import ENDED_BY_SCRIPT, MadeMean, script_of
 from p2pfl.system.offload import offload
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
@@ -215,7 +216,7 @@ class Gossiping:
         seats = {seat for seat in others if counts is None or counts.of(seat)}
         if self._training.weight:
             seats.add(self._learner.seat)
-        await note_mean(node, MadeMean(round, sorted(seats), 0.0, self.params))
+        await script_of(node).note_mean(MadeMean(round, sorted(seats), 0.0, self.params))
 
     @property
     def _neighbors(self) -> tuple[int, ...]:
@@ -251,8 +252,8 @@ class Gossiping:
             if await self._turn(node) and (lead := await self._rejoin(node)) is not None:
                 self._clock.began = -math.inf  # no round has begun, so no pause is due
                 continue
-            if not await run_steered(node, self._round, run_round):
-                self._stopped = STEERED_END
+            if not await script_of(node).run_round(self._round, partial(run_round, node, self._round)):
+                self._stopped = ENDED_BY_SCRIPT
                 self._stop = self._round
                 node.notify_change()  # a neighbour's request may wait for the round that will not come
             lead = await self._behind(node)
@@ -479,7 +480,6 @@ def awaited_until(peer: Peer, rejoin_seconds: float) -> float:
     One that has left on purpose counts no more.
     """
     if peer.connected:
-        steering = steering_of(peer.node) if peer.seat is None else None
-        is_in_next_run = steering is not None and steering.has_gone_on(peer)
+        is_in_next_run = peer.seat is None and script_of(peer.node).has_gone_on(peer)
         return -math.inf if is_in_next_run else math.inf
     return -math.inf if peer.lost_at is None else peer.lost_at + rejoin_seconds

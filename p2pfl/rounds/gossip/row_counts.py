@@ -26,7 +26,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.round_weights import check_weight
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.topology.weights import own_weight, topology_weights
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -105,7 +105,7 @@ class RowCounts:
 
     async def count(self, node: Node, rows: float) -> None:
         """Take the rows of a training, and tell the neighbours that do not know them."""
-        if steering_of(node) is None:
+        if not script_of(node).traits.has_free_weights:
             await self.keep(node, min(max(1, rows), MOST_ROWS))
             await self._tell(node)
         elif not self._in_step:
@@ -120,7 +120,7 @@ class RowCounts:
 
     def final_weight(self, node: Node) -> float:
         """The weight of this node in the final model. A script that has made no round has none."""
-        if steering_of(node) is None:
+        if not script_of(node).traits.has_free_weights:
             return self.rows
         return float(self.rows) if self._is_counted else 0.0
 
@@ -145,7 +145,8 @@ class RowCounts:
     async def _tell(self, node: Node) -> None:
         """Send the own count to each neighbour that does not have it over its present link."""
         async with self._telling:
-            count = RowCount(int(self.rows), self._around) if steering_of(node) is None else SiteWeight(self.rows)
+            is_free = script_of(node).traits.has_free_weights
+            count = SiteWeight(self.rows) if is_free else RowCount(int(self.rows), self._around)
             before = self._told
             self._told = {seat: (link, count) for seat, link in links(node, self._neighbors()).items()}
             fresh = [link for seat, (link, _) in self._told.items() if before.get(seat) != (link, count)]
@@ -164,7 +165,7 @@ class RowCounts:
 
     @SiteWeight.handler
     def site_weight(self, message: SiteWeight, peer: Peer) -> None:
-        if steering_of(peer.node) is None:
+        if not script_of(peer.node).traits.has_free_weights:
             raise ImpossibleValue("received the weight of a script, but the course has no scripts")
         self._note(_Heard(message.rows), peer)
 

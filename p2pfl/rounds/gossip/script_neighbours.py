@@ -21,7 +21,7 @@ from p2pfl.rounds.gossip.catch_up import NeighbourRounds, links
 from p2pfl.rounds.gossip.node import RoundsDone
 from p2pfl.rounds.gossip.outbox import RoundOutbox
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
-from p2pfl.rounds.steering import Steering
+from p2pfl.rounds.script_hooks import ScriptHooks
 
 __all__ = ["ScriptNeighbours"]
 
@@ -38,14 +38,14 @@ class ScriptNeighbours:
     def __init__(
         self,
         node: Node,
-        steering: Steering,
+        hooks: ScriptHooks,
         seats: Collection[int],
         settings: GossipSettings,
         clock: RoundClock,
         pace: NeighbourRounds,
     ) -> None:
         self.outbox = RoundOutbox(node, seats)
-        self.steering = steering
+        self.hooks = hooks
         self.awaited: set[int] = set()
         """The seats that the present wait is for."""
         self._node = node
@@ -106,7 +106,7 @@ class ScriptNeighbours:
             silent_seconds = silent_seconds + _LOOK_SECONDS if heard == (link, link.bytes_heard) else 0.0
             heard = link, link.bytes_heard
             # Each time doubles the limit, for a slow script that blocks its loop in every training.
-            if silent_seconds > max(seconds * 2 ** self._freezes[seat], self.steering.patience):
+            if silent_seconds > max(seconds * 2 ** self._freezes[seat], self.hooks.patience):
                 self._freezes[seat] += 1
                 self._give_up(seat, f"nothing was heard for {silent_seconds:.0f} s")
             else:
@@ -119,7 +119,7 @@ class ScriptNeighbours:
 
     def expected(self, seats: Iterable[int]) -> set[int]:
         """Those of these neighbours that are linked, or still have time to return within a round."""
-        away_seconds = max(_RELINK_SECONDS, self.steering.patience)
+        away_seconds = max(_RELINK_SECONDS, self.hooks.patience)
         return {seat for seat in seats if self._expected_until(seat, away_seconds) > self._now()}
 
     async def wait_for(self, missing: Callable[[], Iterable[int]], share: float) -> None:
@@ -153,7 +153,7 @@ class ScriptNeighbours:
             looked = self._node.changes
             now = self._now()
             # A node that restarts after its last round cannot tell a dead neighbour from one that has finished.
-            patience = 0.0 if self._training_seconds is None else self.steering.patience
+            patience = 0.0 if self._training_seconds is None else self.hooks.patience
             self._note_absences()
             ends = {seat: self._expected_until(seat, max(away_seconds, patience)) for seat in missing()}
             self.awaited = {seat for seat, end in ends.items() if end > now}

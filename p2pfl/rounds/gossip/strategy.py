@@ -38,8 +38,8 @@ from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.running_statistics import GossipStatistics
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.server.server import Best
-from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.system.offload import offload
@@ -225,8 +225,9 @@ class Stepping(Gossiping, ABC):
             self._goal.check_direction(self._learner.metrics.own)
         self._node = node
         node.agree(self._learner.schema, *self._steps.parts.schemas)
-        if (steering := steering_of(node)) is not None:
-            self._script = ScriptNeighbours(node, steering, self._neighbors, self._settings, self._clock, self._pace)
+        script = script_of(node)
+        if script.traits.waits_like_peers:
+            self._script = ScriptNeighbours(node, script, self._neighbors, self._settings, self._clock, self._pace)
             self._script.move_to(self._round)
             node.spawn(self._script.outbox.serve())
         await self._run_rounds(node, self._run_round)

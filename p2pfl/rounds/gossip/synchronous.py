@@ -27,7 +27,7 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping, averaged
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.system.offload import HUGE, offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
@@ -370,7 +370,7 @@ class Mixer(Stepping):
     @RoundWeight.handler
     def round_weight(self, message: RoundWeight, peer: Peer) -> None:
         seat = self._neighbor(peer)
-        if steering_of(peer.node) is not None and message.round in self._kept_rounds:
+        if script_of(peer.node).traits.has_free_weights and message.round in self._kept_rounds:
             self._round_weights.of_sites[message.round][seat] = message.weight
             peer.node.notify_change()
 
@@ -379,7 +379,7 @@ class Mixer(Stepping):
         seat = self._neighbor(peer)
         if not all(0 <= each < self._schedule.n for each in message.seats):
             raise RemoteProtocolError("received a mean of seats that the course does not have")
-        if steering_of(peer.node) is not None and message.round in self._kept_rounds:
+        if script_of(peer.node).traits.has_free_weights and message.round in self._kept_rounds:
             self._round_weights.of_models[message.round][seat] = message
 
     @property

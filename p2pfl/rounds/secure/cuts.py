@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from p2pfl.errors import AggregationAborted, PolicyError
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.sums.cover import MOST_SHARE
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 
@@ -58,8 +58,7 @@ def admit_update(node: Node, minimums: SiteMinimums, weight: float, cover: float
     try:
         minimums.admit_share(weight, cover)
     except PolicyError as error:
-        if (steering := steering_of(node)) is not None:
-            steering.on_refusal(error)
+        script_of(node).refuse(error)
         raise AggregationAborted(  # the leader reads this, so it has no number
             "the other sites have too little weight to hide this site's update from a reader of the sum, and its "
             f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
@@ -96,7 +95,7 @@ class CutWatch:
     def loss(self, node: Node, round: int, most: float, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
         if loss is None or math.isnan(loss):
-            if steering_of(node) is not None:  # such scripts pool their losses themselves
+            if script_of(node).traits.owns_training:  # such scripts pool their losses themselves
                 return
             cause = "this node has no loss, which counts as 0 in train_loss if others have one"
             self._tell(node, round, "most_loss", cause, "report the loss of each round")

@@ -20,6 +20,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, FetchUpload, Keys
@@ -28,7 +29,6 @@ from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, script_basis
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
@@ -95,9 +95,9 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
         self._runs = True
         node.spawn(self._leave_at_last())
         await super().run(node)
-        steering = steering_of(node)
-        if steering is not None:
-            steering.given_model = await hash_of(self._final.numpy())
+        script = script_of(node)
+        if script.traits.owns_training:  # No other course needs this hash, which takes time.
+            script.note_given(await hash_of(self._final.numpy()))
 
     async def _leave_at_last(self) -> None:
         """Erase the secrets when the node has stopped, which cancels this task."""
@@ -168,11 +168,11 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
         params = await self._model(request.round, request.params, peer)
         received = await offload(strategy.down.numel, strategy.down.vector, params)
         model = await self._learner.digest_of_sent(received, params)
-        steering = steering_of(node)
-        is_script = steering is not None
-        if steering is not None:
-            steering.given_model = model
-        basis = script_basis(request.run, request.round, request.lost_sums, model) if is_script else model
+        script = script_of(node)
+        script.note_given(model)
+        basis = model
+        if script.traits.repeats_rounds:
+            basis = script_basis(request.run, request.round, request.lost_sums, model)
         session = AggregationSession(request.run, request.round, request.session, basis, self._secrecy.terms)
         is_new = not self._is_pledged_to(session)
         bases = (basis,) if request.lost_sums else first_sum_bases(basis, model)
@@ -182,7 +182,7 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
 
         # Train. The last round's update is freed first, so that the two are not in memory together.
         self._free_pledge(request.round)
-        salt = str(request.lost_sums or "") if is_script else self._salt(session)
+        salt = str(request.lost_sums or "") if script.traits.repeats_rounds else self._salt(session)
         update = await self.made_update(node, request.round, params, request.counted, salt)
         self._last_request = Train(request.round, params) if self._duties.endless else None
         if not update.num_examples:  # it would take a seat in the sum, and hide nobody
@@ -246,7 +246,7 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
         given = self._pledges.given
         if isinstance(session.terms.encoding, Distributed):
             return name in given or was_given_unnamed(given, session.round, digest)
-        if steering_of(node) is not None:  # a healthy script can repeat a change, as with the absolute error as loss
+        if script_of(node).traits.repeats_rounds:  # as with the absolute error as loss
             return False
         suffix = f"/{digest}"
         is_repeated = any(each.endswith(suffix) and each != name for each in given)
@@ -269,11 +269,9 @@ class PledgedTrainer[ClientT: ListedClient](Trainer, SumMember[ClientT]):
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
         signer = signer_of(server.node)
-        steering = steering_of(server.node)
-        if steering is not None:
-            floors = replace(floors, claims=steering.claims())
-        client = self.client_type(session, signer, floors)
-        is_cut = steering is None or "most_examples" not in steering.lifted_limits
+        script = script_of(server.node)
+        client = self.client_type(session, signer, replace(floors, claims=script.claims()))
+        is_cut = "most_examples" not in script.traits.lifted_limits
         weight = self._secrecy.weight(update.num_examples, is_cut=is_cut)
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)

@@ -519,10 +519,10 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
     ) -> None:
         """With patience, raise AggregationAborted if a site was lost, so that the next attempt waits for it."""
         sites = self._clients.sites
-        if sites is None or not sites.steering.patience:
+        if sites is None or not sites.hooks.patience:
             return
         dropped = {seats[each] for each in aggregator.roster.peers} - set(map(seat_of, survivors))
-        may_retry = self._patient_retries < _PATIENT_RETRIES or math.isinf(sites.steering.patience)
+        may_retry = self._patient_retries < _PATIENT_RETRIES or math.isinf(sites.hooks.patience)
         if may_retry and dropped & sites.relinked():  # one that has kept its link would fail again
             self._patient_retries += 1
             raise AggregationAborted("a site was lost before the sum was unmasked")

@@ -179,7 +179,7 @@ class SummingMixer(Stepping):
 
     def state(self) -> RoleState:
         state = {**super().state(), _LEFT_OUT: msgspec.json.encode(self._left_out).decode()}
-        is_patient = self._script is not None and self._script.steering.patience > 0
+        is_patient = self._script is not None and self._script.hooks.patience > 0
         if is_patient and self._round - 1 in self._shown:  # a neighbour that has no sum yet waits out our restart
             state[_SHOWN] = self._shown[self._round - 1]
             state[_SCALE] = self._scales[self._round - 1]
@@ -258,7 +258,7 @@ class SummingMixer(Stepping):
     def _scale(self) -> float:
         """The factor by which the last training counts in our model, up to a constant that all sites share."""
         weight = self._training.weight
-        if self._script is not None and self._script.steering.scales_changes:
+        if self._script is not None and self._script.hooks.traits.scales_changes:
             return weight
         return float(weight > 0)
 

@@ -9,10 +9,10 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted, PolicyError, SessionOutdated
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput
 from p2pfl.rounds.server.update_cache import UPDATE
-from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
@@ -75,17 +75,15 @@ class PledgedUpdate:
 
     async def _check_share(self, weight: float, total: float) -> None:
         """Withdraw a weight that dominates, if the site's rules forbid it. Raises AggregationAborted."""
-        steering = steering_of(self.node)
-        check = self.minimums.check_share if steering is None else steering.check_share
+        script = script_of(self.node)
         try:
-            check(weight / max(total, weight))
+            script.check_share(weight / max(total, weight), self.minimums)
         except PolicyError as error:
             if self.journal is not None:  # or a mended site would offer the saved update, with its old weight
                 await self.journal.drop(UPDATE)
-            if steering is not None:
-                steering.on_refusal(error)
+            script.refuse(error)
             raise AggregationAborted("this site has withdrawn its update") from None  # the leader is not told why
-        if steering is None:
+        if not script.traits.has_free_weights:
             self.cuts.weight(self.node, self.session.round, total, weight)
 
     async def _input(self) -> SessionInput:

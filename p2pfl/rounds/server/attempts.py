@@ -15,6 +15,7 @@ from p2pfl.node.events import AggregationFailed, Event, Trouble, WaitKind
 from p2pfl.node.node import Node
 from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
@@ -96,9 +97,7 @@ class RoundAttempts:
         """
         sites = self._clients.sites
         has_failed = not collected.count and self._retries.count > 0  # one retry usually mends the loss of a site
-        if sites is not None and sites.steering.has_failed != has_failed:
-            sites.steering.has_failed = has_failed
-            node.notify_change()
+        script_of(node).note_attempt(keeps_failing=has_failed)
         if collected.must_repeat:
             return True
         if collected.count:
@@ -181,7 +180,7 @@ class RoundAttempts:
         lacking = min(self._needed - clients.available(node), len(away))
         seconds: float | None = self._retries.pause
         kind: WaitKind = "other"
-        lacked_weights = sites.steering.lacks_weights
+        lacked_weights = sites.hooks.lacks_weights
         if lacking > 0 and not any(map(sites.is_expected, away)) and not clients.rules.min_clients:
             awaited = missing_seats(node, away, lacking)
             seconds = None
@@ -192,7 +191,7 @@ class RoundAttempts:
                 seconds = None
 
         def is_unchanged() -> bool:
-            has_new_weights = lacked_weights and not sites.steering.lacks_weights
+            has_new_weights = lacked_weights and not sites.hooks.lacks_weights
             return not (has_new_weights or sites.relinked())
 
         with node.waiting(awaited, kind=kind):

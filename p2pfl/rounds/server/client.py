@@ -25,11 +25,11 @@ from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate, number
+from p2pfl.rounds.script_hooks import NO_SCRIPT, ScriptHooks, script_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
-from p2pfl.rounds.steering import Steering, steering_of
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.system.offload import offload
 from p2pfl.wire.memory import release_idle
@@ -89,31 +89,31 @@ class Outbox:
         counted: int | None = None,
         is_elected: bool = False,
         salt: str = "",
-        steering: Steering | None = None,
+        script: ScriptHooks = NO_SCRIPT,
     ) -> Update:
         """The update of a round, trained from what the server has sent. A repeated request gets the same update.
 
-        `counted`: see Train. `salt`: see Learner. `steering`: that of the script that trains, if one does.
+        `counted`: see Train. `salt`: see Learner.
         """
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
-        if steering is None:
-            train = partial(self._train, self._round_learner, round, received, counted, salt)
+        if script.traits.owns_training:
+            train = partial(self._train_script, script, round, received, counted, salt)
         else:
-            train = partial(self._train_script, steering, round, received, counted, salt)
+            train = partial(self._train, self._round_learner, round, received, counted, salt)
         if self._owed is None:
             return await train()
         key = f"{round}/{await self._learner.digest_of_sent(received, params)}"
-        if steering is not None and salt:  # a script repeats a round from the same model, and must train for it
+        if script.traits.repeats_rounds and salt:  # a script repeats a round from the same model, and must train for it
             key += f"/{salt}"
-        if steering is not None and steering.is_withdrawn and round == self._last_round:
-            if not steering.wants_training:
+        if script.is_withdrawn and round == self._last_round:
+            if not script.wants_training:
                 return Update.abstention(round)
             self.forget()
             self._last_round = round - 1
-        if steering is not None and steering.wants_training and self._owed.forget_abstention():
+        if script.wants_training and self._owed.forget_abstention():
             self._last_round = round - 1  # no sum was lost if it trains again
-        return await self._owed.update(node, key, train, outlasts_request=is_elected or steering is not None)
+        return await self._owed.update(node, key, train, outlasts_request=is_elected or script.traits.owns_training)
 
     async def vector(self, update: Update) -> Tensor:
         """An update of this client as a vector. If it is not finite, drop it and raise TrainingDiverged."""
@@ -165,7 +165,7 @@ class Outbox:
             self._owed.close()
 
     async def _train_script(
-        self, steering: Steering, round: int, received: Tensor, counted: int | None, salt: str
+        self, script: ScriptHooks, round: int, received: Tensor, counted: int | None, salt: str
     ) -> Update:
         """The weight is read from the trainings themselves, since a strategy with noise reports 1 for all."""
         weights: list[float] = []
@@ -174,7 +174,7 @@ class Outbox:
             weights.extend(result.num_examples for _, result in done if isinstance(result, FitResult))
 
         if round <= self._last_round:
-            steering.on_lost(round)
+            script.note_lost(round)
         learner = replace(self._learner, compute=Watched(self._learner.compute, note))
         update = await self._train(learner, round, received, counted, salt)
         self._last_round = round
@@ -368,8 +368,7 @@ class Trainer:
     async def _admit_training(self, node: Node, round: int) -> None:
         """Raise a P2pflError unless the course has this training, and a script may get its model."""
         self._duties.check_training(round)
-        if (steering := steering_of(node)) is not None:
-            await steering.before_training(round)
+        await script_of(node).before_training(round)
 
     async def _model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         return sent if self.elected is None else await self.elected.model(round, sent, peer)
@@ -388,9 +387,9 @@ class Trainer:
         self, node: Node, round: int, params: Tensors, counted: int | None, salt: str = ""
     ) -> Update:
         is_elected = self.elected is not None
-        steering = None if is_elected else steering_of(node)
+        script = NO_SCRIPT if is_elected else script_of(node)
         return await self.outbox.update(
-            node, round, params, counted=counted, is_elected=is_elected, salt=salt, steering=steering
+            node, round, params, counted=counted, is_elected=is_elected, salt=salt, script=script
         )
 
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:

@@ -16,6 +16,7 @@ from p2pfl.node.waits.lateness import PATIENT_SECONDS
 from p2pfl.node.waits.pace import Pace
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.rounds.server.absences import Absences
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.deadline import AdaptiveDeadline
@@ -27,7 +28,6 @@ from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.script_sites import ScriptSites
 from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.rounds.server.summed_state import Contributors
-from p2pfl.rounds.steering import steering_of
 
 __all__ = ["ClientRoster", "unseen_seats"]
 
@@ -102,13 +102,14 @@ class ClientRoster:
 
         `nested_waits`: see Pace.
         """
-        if (steering := steering_of(node)) is None:
+        script = script_of(node)
+        if not script.traits.waits_like_peers:
             return
-        if "exclude_after" in steering.lifted_limits:
+        if "exclude_after" in script.traits.lifted_limits:
             self._attendance = Attendance(after=0)
-        if "most_examples" in steering.lifted_limits:
+        if "most_examples" in script.traits.lifted_limits:
             self.rules = replace(self.rules, most_examples=math.inf)
-        self.sites = ScriptSites(node, steering, self.seats, self.pace, self.rules.rejoin_seconds)
+        self.sites = ScriptSites(node, script, self.seats, self.pace, self.rules.rejoin_seconds)
         self.pace.nested_waits = nested_waits
         self.overdue.on_free = node.notify_change
         self.follow_sites()
@@ -233,8 +234,7 @@ class ClientRoster:
         elif self.sites is not None and not self.rules.min_clients:
             # All scripts have reached their loops, so a site that stays away for this long has died since.
             await self.reassemble(node)
-            steering = steering_of(node)
-            if steering is None or not steering.has_later_sites():  # a restored server has begun long ago
+            if not script_of(node).has_later_sites:  # a restored server has begun long ago
                 await self.reassemble(node, PATIENT_SECONDS - self.rules.rejoin_seconds)
         else:
             await self.assemble(node, self._needed_to_begin)

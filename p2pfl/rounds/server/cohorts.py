@@ -148,7 +148,7 @@ class CohortDraws(ClientRoster):
         expected = [] if self.sites is None else list(filter(self.sites.is_expected, cohort.absent))
         unexpected = [seat for seat in cohort.absent if seat not in expected]
         ranks = sorted([*map(seat_of, cohort.peers), *own, *expected]) + unexpected
-        if self.sites is not None and self.sites.steering.seats is not None:  # a newcomer may enter the round
+        if self.sites is not None and self.sites.hooks.traits.can_grow:  # a newcomer may enter the round
             ranks += sorted(set(range(MOST_MEMBERS + 1)).difference(ranks))
         return ranks
 

@@ -19,7 +19,7 @@ from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.relinking import relink_due
-from p2pfl.rounds.steering import Steering
+from p2pfl.rounds.script_hooks import ScriptHooks
 from p2pfl.wire.message import Message, Request, replies_to
 
 __all__ = ["ScriptSites", "SiteReplies"]
@@ -28,9 +28,9 @@ __all__ = ["ScriptSites", "SiteReplies"]
 class ScriptSites:
     """Knows who is away since when, and who has answered the present round. To a root, its edges are the sites."""
 
-    def __init__(self, node: Node, steering: Steering, seats: Sequence[int], pace: Pace, rejoin_seconds: float) -> None:
+    def __init__(self, node: Node, hooks: ScriptHooks, seats: Sequence[int], pace: Pace, rejoin_seconds: float) -> None:
         self.node = node
-        self.steering = steering
+        self.hooks = hooks
         self.rejoin_seconds = rejoin_seconds
         self.trained: set[int] = set()
         """The seats that have an update for the present round."""
@@ -59,9 +59,9 @@ class ScriptSites:
 
     def _follow_seats(self) -> None:
         """A newcomer begins as a site that is away, so that its link counts as a return."""
-        if self.steering.seats is None:
+        if not self.hooks.traits.can_grow:
             return
-        seats = tuple(seat for seat in self.steering.seats() if seat)
+        seats = tuple(seat for seat in self.hooks.seats() if seat)
         if seats != self._seats:
             away_since = dict.fromkeys(set(seats).difference(self._seats), _now()) | self._away_since
             self._away_since = {seat: away_since[seat] for seat in seats if seat in away_since}
@@ -69,7 +69,7 @@ class ScriptSites:
 
     def _look(self) -> None:
         self._follow_seats()
-        self._pace.patience = self.steering.patience
+        self._pace.patience = self.hooks.patience
         for seat in self._seats:
             if (peer := self.node.at(seat)) is None:
                 self._away_since.setdefault(seat, _now())
@@ -93,13 +93,13 @@ class ScriptSites:
         if seat not in self._peers:  # like all others at the start
             since = self._outage_ended_at
         if since <= self._outage_ended_at:  # sites return one by one, and the first must not make the mean alone
-            return self._outage_ended_at + max(self.rejoin_seconds, self.steering.patience)
+            return self._outage_ended_at + max(self.rejoin_seconds, self.hooks.patience)
         peer = self._peers[seat]
         # A restarted site holds its seat by its former record for a moment, and then not until it reaches its loop.
         # If this server has restarted too, it has seen no link break, from which `Pace` could count.
         is_starting = peer.connected and peer.lost_at is None
         usual = since + self.rejoin_seconds if is_starting else self._pace.awaited_until(peer)
-        return max(usual, since + self.steering.patience)
+        return max(usual, since + self.hooks.patience)
 
     def is_expected(self, seat: int) -> bool:
         """Whether a site is linked, or within its grace period."""

@@ -22,7 +22,7 @@ from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.sums.vectors import Vector
 
 __all__ = [
-    "DueFragment", "GlobalModel", "LoopBackend", "LoopOverlap", "RoundMean", "StartJudge", "Travelling",
+    "DueFragment", "GlobalModel", "LoopBackend", "LoopOpener", "LoopOverlap", "PendingMean", "RoundMean", "StartJudge",
     "require_same_layout",
 ]  # fmt: skip
 
@@ -61,7 +61,7 @@ class StartJudge(Protocol):
     def end_loop(self, rounds: int, *, is_over: bool) -> None: ...
 
 
-class Travelling(Protocol):
+class PendingMean(Protocol):
     """The mean of one fragment, which is made while the script trains in the next round."""
 
     places: slice
@@ -84,7 +84,7 @@ class Travelling(Protocol):
 class DueFragment(Protocol):
     """A round's fragment, which is read and checked, and has not left yet."""
 
-    def send(self, check: Callable[[GlobalModel], None]) -> Travelling | None:
+    def send(self, check: Callable[[GlobalModel], None]) -> PendingMean | None:
         """Make it the last call of its round. None if no training follows, so that the script has to await `mean`."""
 
     async def mean(self) -> GlobalModel | None:
@@ -105,7 +105,7 @@ class LoopOverlap(Protocol):
 
 
 class LoopBackend(Protocol):
-    """One loop of one site."""
+    """One open loop of one site."""
 
     node: Node
     gate: Gate
@@ -113,9 +113,11 @@ class LoopBackend(Protocol):
     stop: RunStop
     best: BestModels
     stage: int
-    """That of this loop in the script, from `opening` on."""
+    """That of this loop in the script."""
     form: FlatTree[Any]
-    """The containers and types of the model, once the loop is open."""
+    """The containers and types of the model."""
+    checks: TrainingChecks
+    """The back end shows them each update and each mean."""
 
     @property
     def common(self) -> GlobalModel:
@@ -150,17 +152,6 @@ class LoopBackend(Protocol):
     def unpacked(self, packed: Vector) -> TreeBytes:
         """The inverse of `packed`."""
 
-    def begun_names(self) -> list[str] | None:
-        """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""
-
-    def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
-        """The block in which the loop first reads its model, and calls `open`."""
-
-    async def open(
-        self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes, checks: TrainingChecks
-    ) -> None:
-        """Offer this site's first weights. From now on, show each update and each mean to `checks`."""
-
     async def round_after(self, last: int | None) -> int | None:
         """Begin the next round, which starts from `common`; None after the last."""
 
@@ -185,14 +176,36 @@ class LoopBackend(Protocol):
     async def finish(self, rounds: int | None) -> None:
         """End the loop for all members after so many rounds; None: after those of `common`."""
 
-    def close(self, *, was_entered: bool) -> None:
-        """The script has left the loop. One that was not entered may be tried again."""
+    def close(self) -> None:
+        """The script has left the loop."""
 
     def counts(self) -> MeansCounted | None:
         """The number of this loop's means that each site was in; None if that is not known."""
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         """Say why the loop has had no round."""
+
+
+class LoopOpener(Protocol):
+    """Makes the `LoopBackend` of one loop."""
+
+    node: Node
+    noise: GroupNoise
+    stop: RunStop
+
+    def begun_names(self) -> list[str] | None:
+        """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""
+
+    def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
+        """The block in which the loop first reads its model, and calls `open`."""
+
+    async def open(
+        self, model: SharedModel, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes
+    ) -> LoopBackend:
+        """Offer this site's first weights."""
+
+    def abandon(self) -> None:
+        """The loop has failed to open after `opening` had begun. The script may try it again."""
 
 
 def require_same_layout(present: TreeLayout, first: TreeLayout) -> None:

@@ -22,7 +22,7 @@ from p2pfl.node.ports import Ports
 from p2pfl.node.run_links import COURSE, COURSE_CAPS
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.peer_protocol.member.quiet_log import QuietLog
-from p2pfl.script.course_backend.record import RunHome, digest_of
+from p2pfl.script.course_backend.run.record import RunHome, digest_of
 from p2pfl.terminal.console import LoggedDisplay
 
 __all__ = ["GuestProcess"]

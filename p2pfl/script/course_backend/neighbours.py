@@ -4,7 +4,7 @@ from functools import cached_property
 
 from p2pfl.course.building.seats import build_topology
 from p2pfl.node.peer import Peer
-from p2pfl.script.course_backend.meeting import ScriptMeeting
+from p2pfl.script.course_backend.run.meeting import ScriptMeeting
 
 __all__ = ["Neighbours"]
 

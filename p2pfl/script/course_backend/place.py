@@ -24,9 +24,9 @@ from p2pfl.peer_protocol.member.own_node import GroupNetwork
 from p2pfl.peer_protocol.member.site_rules import given_policy
 from p2pfl.privacy.policy import Policy
 from p2pfl.remedy import Remedy
-from p2pfl.script.course_backend.course import ScriptCourse
 from p2pfl.script.course_backend.guest import GuestProcess
-from p2pfl.script.course_backend.record import upgrade_runs
+from p2pfl.script.course_backend.run.course import ScriptCourse
+from p2pfl.script.course_backend.run.record import upgrade_runs
 from p2pfl.script.course_backend.seat import at_home, make_home
 
 __all__ = ["CoursePlace", "launched_links"]

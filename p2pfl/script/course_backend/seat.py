@@ -6,13 +6,11 @@ Its life has four stages: `running` starts the node, `take_seat` joins the run, 
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
-from contextvars import copy_context
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
 
 from p2pfl.course.config import idle_notes
 from p2pfl.course.hosting.joining.driver import OwnCode
@@ -29,7 +27,7 @@ from p2pfl.course.hosting.trainer_node import TrainerNode
 from p2pfl.course.own_code import why_not_script
 from p2pfl.course.policy.rules import SiteFacts, consents
 from p2pfl.course.runs.script_folders import COURSE_RUN
-from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, P2pflError, RunReplaced
+from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, RunReplaced
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.own_port import listen_as_listed
@@ -38,28 +36,30 @@ from p2pfl.journal.owned import make_owned_folder
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.privacy.gate import Gate
 from p2pfl.rounds.durable import NotDurable
-from p2pfl.rounds.steering import Steering
+from p2pfl.rounds.script_hooks import ScriptHooks, ScriptRole
 from p2pfl.script.backend.best_file import LoopId
 from p2pfl.script.backend.best_models import BestModels, BestPlace, BestServer
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop, StopPlace
-from p2pfl.script.course_backend.adder import ScriptAdder
-from p2pfl.script.course_backend.attendance import StarAttendance, place_in_run
-from p2pfl.script.course_backend.course import ScriptCourse
-from p2pfl.script.course_backend.finished_runs import FinishedRuns
-from p2pfl.script.course_backend.means import MeanBook
-from p2pfl.script.course_backend.meeting import ScriptMeeting
-from p2pfl.script.course_backend.messages import ScriptPlace, ScriptStage
-from p2pfl.script.course_backend.missed_end import EndWatch
-from p2pfl.script.course_backend.model_desk import NO_FINAL_MODEL, FetchedModel, ModelDesk
-from p2pfl.script.course_backend.newer_model import NewerModel
-from p2pfl.script.course_backend.record import RunHome
-from p2pfl.script.course_backend.referee import LoopReferee
-from p2pfl.script.course_backend.results import ScriptResults
-from p2pfl.script.course_backend.whereabouts import Whereabouts
+from p2pfl.script.course_backend.pooling.adder import ScriptAdder
+from p2pfl.script.course_backend.pooling.attendance import StarAttendance, place_in_run
+from p2pfl.script.course_backend.pooling.referee import LoopReferee
+from p2pfl.script.course_backend.run.admission import SeatAdmission
+from p2pfl.script.course_backend.run.contributors import ContributorLog
+from p2pfl.script.course_backend.run.course import ScriptCourse
+from p2pfl.script.course_backend.run.finished_runs import FinishedRuns
+from p2pfl.script.course_backend.run.meeting import ScriptMeeting
+from p2pfl.script.course_backend.run.messages import ScriptPlace, ScriptSeated, ScriptStage, SeatScript
+from p2pfl.script.course_backend.run.missed_end import EndWatch
+from p2pfl.script.course_backend.run.model_store import NO_FINAL_MODEL, FetchedModel, ModelStore
+from p2pfl.script.course_backend.run.newer_model import RollbackGuard
+from p2pfl.script.course_backend.run.progress import ProgressTable
+from p2pfl.script.course_backend.run.record import RunHome
+from p2pfl.script.course_backend.run.results import ScriptResults
+from p2pfl.script.course_backend.run.round_runner import RoundRunner
+from p2pfl.script.course_backend.run.tasks import NodeTasks
 from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.late_sites import LateSites
@@ -67,13 +67,12 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
 
-__all__ = ["ScriptSeat", "at_home", "make_home"]
+__all__ = ["ScriptSeat", "SeatOwner", "at_home", "make_home"]
 
 
 _ENDING_SECONDS = 5.0  # A course that has just got the final model has so long to save it.
 _QUESTION_SECONDS = 1.0  # A late site that has just been linked has so long to ask for the end.
 _SAVE_SECONDS = 5.0  # between two attempts on a full disk
-_START_ANY = "if the others have finished, start any one of their scripts again"
 _SUMS = "courses.sums"  # It lies in the script's folder, so that `sessions_per_hour` counts over all its runs.
 
 
@@ -99,71 +98,81 @@ def make_home(home: Path) -> None:
         raise ConfigError(f"folder: {home} cannot be written ({error.strerror}); name another one") from error
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeatOwner:
+    """The program that runs a seat: a script, a server's command, or `Group.serve`."""
+
+    gate: Gate | None = None
+    """That of a script."""
+    shown_folder: str = ""
+    """The folder of a script, as `p2pfl leave-out` takes it; empty if there is none."""
+    is_own_program: bool = False
+    """Whether this is a server that no script has started, and so may wait for the scripts after all have left."""
+    other_runs: Callable[[ScriptSeat, SeatScript, Peer], ScriptSeated] | None = None
+    """Answers a site of another run, at a server that keeps several."""
+    is_fresh: bool = False
+    """Whether the name of a finished run may be meant for a new one, so that nobody gets a seat in the old."""
+
+
 class ScriptSeat:
-    """Owns the roles and the background tasks of one node in one run.
+    """Builds the parts of one node in one run, and leads them through its stages."""
 
-    The script never awaits these tasks. So all of its waits go through `until`, which raises the first error of any.
-    """
-
-    def __init__(
-        self, course: ScriptCourse, options: NodeOptions, process: NodeProcess, gate: Gate | None = None
-    ) -> None:
-        """`options`: see `at_home`. `gate`: that of this seat's script, if any. Raises UserError and JournalError."""
+    def __init__(self, course: ScriptCourse, options: NodeOptions, process: NodeProcess, owner: SeatOwner) -> None:
+        """`options`: see `at_home`. Raises UserError and JournalError."""
+        node = process.node
         self.course = course
         self.process = process
-        self.node = process.node
-        self.home = RunHome(options.runs)
-        self.home.on_unsaved = self._tell_of_unsaved
-        self.was_finished = self.home.facts.has_left
-        """Whether this node had finished the run before it was started."""
+        self.node = node
+        self.home = RunHome(options.runs, self._tell_of_unsaved)
         if not self.home.facts.run:  # This check only spares the start of a run, so it never stops one.
             refusal = why_not_script(course.config())
             if refusal:
                 raise ConfigError(refusal)
-        self.meeting = ScriptMeeting(self.node, course, self.home, options)
-        self.results = ScriptResults(self.node, self.home, course)
-        self.comparison = FirstComparison(self.node, lambda: [*filter(self.meeting.is_here, self.node.peers)])
-        self.means = MeanBook(self.meeting, self.results)
-        self.desk = ModelDesk(self.meeting)
-        self.places = Whereabouts(self.meeting, self.means)
-        place = StopPlace(self.node, self.home.path, self.meeting.is_member, self._adds, self.desk.keep_before)
-        self.stop = RunStop(place, gate)
-        self.finished = FinishedRuns(self.node, course, self.home.path.parent.parent, options, self.meeting)
-        self.meeting.seat_in_finished = self.finished.seat_for
-        self.best = BestModels(BestPlace(self.node, self.home.path, self._partners, self.finished.folder_for))
-        self.missed = EndWatch(self.meeting, self.places, self.results)
-        self.attendance = StarAttendance(self.meeting, self.places)
-        self.steering = Steering(self.means.note)
-        self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance, self.steering)
-        self.referee.advice = self.advice
-        self.newer = NewerModel(self.meeting, self.desk, self.means, self.steering, self._fail)
-        self.steering.lifted_limits = course.lifted_limits
-        self.steering.scales_changes = course.scales_changes
-        self.steering.before_round = self._before_round
-        self.steering.has_later_sites = lambda: any(each.told.place.round > 0 for each in self.places.last.values())
-        self.steering.on_refusal = self._fail
-        self.steering.awaits_company = lambda: self.missed.is_alone
-        self.steering.has_gone_on = self.missed.has_gone_on
-        if course.shape.can_grow:
-            self.steering.seats = self.meeting.roll.in_rounds
-        self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=course.own_kinds)
-        self.policy.wording = course.wording
-        self.policy.has_own_roles = True  # A program can add them to its node at any time, as among peers.
-        self.policy.sums_file = self.home.path.parent.parent / _SUMS
-        self.shown_folder = ""
-        """The folder of this seat's script, as `p2pfl leave-out` takes it; empty if there is none."""
-        self.is_own_program = False
-        """Whether this node is a server that no script has started, and so may wait for them after all have left."""
-        self.is_stopping = False
+        folder = self.home.path.parent.parent
+        keeps_runs = owner.other_runs is not None
+        meeting = ScriptMeeting(
+            node, course, self.home, options, shown_folder=owner.shown_folder, keeps_runs=keeps_runs
+        )
+        self.meeting = meeting
+        self.tasks = NodeTasks(node, course.wording)
+        self.runner = RoundRunner()
+        self.results = ScriptResults(node, self.home, course)
+        self.comparison = FirstComparison(node, lambda: [*filter(meeting.is_here, node.peers)])
+        self.means = ContributorLog(meeting, self.results)
+        self.store = ModelStore(meeting)
+        self.progress = ProgressTable(meeting, self.means)
+        place = StopPlace(node, self.home.path, meeting.is_member, self._adds, self.store.keep_before)
+        self.stop = RunStop(place, owner.gate)
+        self.finished = FinishedRuns(node, course, folder, options, meeting)
+        self.best = BestModels(BestPlace(node, self.home.path, self._partners, self.finished.folder_for))
+        self.missed = EndWatch(meeting, self.progress, self.results)
+        self.attendance = StarAttendance(meeting, self.progress)
+        self.referee = LoopReferee(meeting, self.progress, self.means, self.attendance, self.missed)
+        self.rollback = RollbackGuard(meeting, self.store, self.means, self.runner, self.tasks)
+        self.policy = PolicyCheck(
+            node,
+            options,
+            process.display,
+            process.board.sent,
+            has_own_roles=True,  # A program can add them to its node at any time, as among peers.
+            wording=course.wording,
+            # Unless the course adds noise, a script's `GroupNoise` keeps the policy's rules about noise.
+            has_own_noise=owner.gate is not None and course.shape.noise.plain,
+            own_kinds=course.own_kinds,
+            sums_file=folder / _SUMS,
+        )
+        self._admission = SeatAdmission(
+            meeting,
+            None if owner.is_fresh else self.finished,
+            None if owner.other_runs is None else partial(owner.other_runs, self),
+            has_host_list=len(options.peers) > 1,
+        )
+        self._owner = owner
         self._options = options
         self._own_records = ExitStack()
-        self._tasks: list[asyncio.Task[None]] = []
-        # A simulation switches to a script's globals for the tasks that the script starts. Ours need this context.
-        self._context = copy_context()
-        self._failure: Exception | None = None
 
     def _adds(self) -> bool:
-        return self.places.adder() == self.node.id
+        return self.progress.adder() == self.node.id
 
     def _partners(self) -> list[Peer]:
         """A site also asks a server that has gone on to another run."""
@@ -191,13 +200,13 @@ class ScriptSeat:
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
-            node.add(self.meeting, self.places, self.steering, self.finished, self.comparison, self.best)
+            node.add(self.meeting, self._admission, self.progress, self.finished, self.comparison, self.best)
             node.announce_pauses()  # A script may hold the GIL, and the peers must not take this node for dead then.
-            held.push_async_callback(self._stop)
+            held.push_async_callback(self.tasks.stop)
             is_up = asyncio.Event()
-            self.start(lambda: self._keep_up(is_up))
+            self.tasks.start(lambda: self._keep_up(is_up))
             await is_up.wait()  # `_keep_up` sets it, also if the node cannot start.
-            await self._raise_any_failure()
+            await self.tasks.raise_any_failure()
             yield
 
     def _check_course(self, *, trains: bool) -> None:
@@ -218,7 +227,7 @@ class ScriptSeat:
                 await self._listen()
                 is_up.set()
                 try:
-                    await asyncio.Future()  # Only a cancellation ends this wait, usually that of `_stop`.
+                    await asyncio.Future()  # Only a cancellation ends this wait, usually that of `NodeTasks.stop`.
                 except asyncio.CancelledError:
                     # After the course, this is a normal end. `up` would say that the same command resumes the run.
                     if not self.meeting.is_over:
@@ -239,124 +248,48 @@ class ScriptSeat:
         await open_port(node, options, Journal(self.home.disk, ""), self.process.display.line)
         node.dialler.hurry()
 
-    async def _stop(self) -> None:
-        """End the tasks one by one, the latest first. The first one runs the node, which all others need."""
-        self.is_stopping = True
-
-        async def in_order() -> None:
-            for task in reversed(self._tasks):
-                task.cancel()
-                await asyncio.wait([task])
-
-        def all_at_once() -> None:
-            for task in self._tasks:
-                task.cancel()
-
-        await outlast_cancellations(asyncio.create_task(in_order()), hurry=all_at_once)
-
-    # -- tasks, and waits that notice their errors -------------------------------------------------------------------
-
-    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `work` in the background, at most until the end of `running`."""
-
-        async def guarded() -> None:
-            try:
-                await work()
-            except Exception as error:  # noqa: BLE001 - `until` raises it
-                self._fail(error)
-
-        self._tasks.append(asyncio.create_task(guarded(), context=self._context.copy()))
-
-    def _fail(self, error: Exception) -> None:
-        if isinstance(error, P2pflError):
-            error.word_for(self.course.wording)
-        # The first error is kept, unless it is LinkClosed. That only follows from a stop, whose cause may come later.
-        if self._failure is None or isinstance(self._failure, LinkClosed):
-            self._failure = error
-        self.node.notify_change()
-
-    async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
-        """Wait for a condition whose writers call `notify_change`, but at most so long.
-
-        `_fail` and a stop of the node end every such wait too, and this then raises the cause.
-        """
-        with suppress(LinkClosed):
-            await wait_while(self.node, lambda: not (self._failure or condition()), seconds)
-        if not self.node.is_running:
-            await asyncio.wait(self._tasks[:1])  # This is `_keep_up`, which ends with the reason for the stop.
-            raise self._failure or LinkClosed("this node has stopped")
-        if self._failure is not None:
-            raise self._failure
-
-    async def _raise_any_failure(self) -> None:
-        await self.until(lambda: True)
-
-    async def result_of[ResultT](
-        self, work: Coroutine[Any, Any, ResultT], unless: Callable[[], object] = bool
-    ) -> ResultT | None:
-        """Await a question to another node as `until` would. Gives None once `unless` holds, by default never."""
-        task = asyncio.create_task(work, context=self._context.copy())
-        task.add_done_callback(lambda _: self.node.notify_change())
-        try:
-            await self.until(lambda: task.done() or unless())  # The callback above ends this wait.
-            return task.result() if task.done() else None
-        finally:
-            was_running = task.cancel()
-            if not was_running and not task.cancelled():
-                task.exception()  # `until` may have raised its cause, and asyncio would log an error that nobody read.
-
-    def advice(self) -> str:
-        """The end of a sentence about a wait, if the run may have ended without this site; otherwise empty."""
-        if self.course.has_server and self.places.adder() is None:
-            return " (if the server has finished meanwhile, start it again, and this site gets the final model)"
-        if self.missed.is_alone:
-            return f" ({_START_ANY})"
-        return ""
-
     # -- the seat ----------------------------------------------------------------------------------------------------
 
     async def take_seat(self, name: str | None) -> None:
         """Join the run, and start the tasks that serve it. For `name`, see `ScriptMeeting.take_seat`."""
         with suppress(LinkClosed):  # It says only that the node has stopped, and the next line raises the reason.
             await self.meeting.take_seat(name)
-        await self._raise_any_failure()
+        await self.tasks.raise_any_failure()
         self.home.update(holder=self.node.id)
         if self.course.shape.waits_for_sites:
             self._open_exchange()
-        self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
+        self.node.add(self.means, self.store)  # These roles answer only sites, which they can recognise only now.
         if self.course.has_server:
-            self.node.add(self.newer)
-        if self.is_server:
-            self.start(self.newer.catch_up)
-        elif self.course.has_server:
-            self.steering.before_training = self.newer.keep
+            self.node.add(self.rollback)
+        if self.meeting.is_server:
+            self.tasks.start(self.rollback.catch_up)
         self.stop.open()  # It ends with the node, which serves only this run.
-        if self.is_server and not self.course.why_no_global_model:
-            server = BestServer(self.desk.own_model, lambda: len(self.meeting.roll.expected))
+        if self.meeting.is_server and not self.course.why_no_global_model:
+            server = BestServer(self.store.own_model, lambda: len(self.meeting.roster.expected))
             await self.best.serve(LoopId(int(ScriptStage.LOOP), self.home.facts.run), server)
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
-        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance, self.missed)
-        place = replace(place_in_run(self.meeting, self.shown_folder), leader=self.places.adder)
-        late = LateSites(self.node, place, self._late_sites, self.attendance.kind_of_lateness, self.places.seat_of)
-        for work in (self.meeting.spread, adder.serve, late.watch, self._steer, self._keep_saving):
-            self.start(work)
+        adder = ScriptAdder(self.meeting, self.progress, self.results, self.referee, self.attendance, self.missed)
+        place = replace(place_in_run(self.meeting), leader=self.progress.adder)
+        late = LateSites(self.node, place, self._late_sites, self.attendance.kind_of_lateness, self.progress.seat_of)
+        for work in (self.meeting.spread, adder.serve, late.watch, self._follow_run, self._keep_saving):
+            self.tasks.start(work)
         if self.course.has_server and self.meeting.seat:
-            self.start(partial(self.meeting.call_server, name, lambda: self.missed.is_over))
-        if name is not None and not self.is_server:
-            self.start(self.missed.watch)
-        if self.was_finished:
+            self.tasks.start(partial(self.meeting.call_server, name, lambda: self.missed.is_over))
+        if name is not None and not self.meeting.is_server:
+            self.tasks.start(self.missed.watch)
+        if self.meeting.was_finished:
             self._expect_late_sites()
 
     def _expect_late_sites(self) -> None:
         """Let the sites that have missed the end of this run get to it."""
-        if self.is_server:  # See `_before_round`.
+        if self.meeting.is_server:  # See `NodeHooks._hand_out`.
             self.comparison.has_begun = True
         if not self.course.has_server:
             # No course dials for this node now, and a late site may have long pauses between its own attempts.
             dial_remembered(self.node, remembered(self.home.path, self.node.id, COURSE_RUN))
 
     def _open_exchange(self) -> None:
-        """Give this node the one rule for all sums of its run. The course and `floors` find it by `exchange_of`."""
+        """Give this node the one rule for all sums of its run. All that need it find it by `exchange_of`."""
         options = self._options
         run = self.home.facts.run
         trains = self.meeting.seat in self.course.sites
@@ -371,19 +304,12 @@ class ScriptSeat:
         )
         if trains:
             rule.leave_out([each for each in rule.stance.founders if each.startswith(options.gone)])
-        self.attendance.exchange = ConsentExchange(self.node, rule, place_in_run(self.meeting, self.shown_folder))
-        self.attendance.exchange.open()  # It ends with the node, which serves only this run.
+        ConsentExchange(self.node, rule, place_in_run(self.meeting)).open()  # It ends with the node, like its run.
 
     def _late_sites(self) -> dict[str, str]:
         """A site of gossip that is alone names none. They may have finished, and leaving all out would not help."""
         has_begun = self.home.facts.rounds is not None
-        return {} if has_begun and self.missed.is_alone else self.places.late()
-
-    async def await_company(self) -> None:
-        """Wait while a site of gossip is alone. If the others have finished, `run_course` cancels the caller."""
-        if self.missed.is_alone:
-            with self.node.waiting(f"another site of this run ({_START_ANY})"):
-                await wait_while(self.node, lambda: self.missed.is_alone, None)  # `ScriptMeeting.news` ends this wait.
+        return {} if has_begun and self.missed.is_alone else self.progress.late()
 
     # -- a full disk -------------------------------------------------------------------------------------------------
 
@@ -415,46 +341,36 @@ class ScriptSeat:
                 self.node.emit(NotDurable("the final model", str(error), disk=error.disk))
             await self.await_room()
 
-    async def _steer(self) -> None:
-        """Pass an early end and the scripts' patience on to the course, which knows only its `Steering`."""
+    # -- the course --------------------------------------------------------------------------------------------------
+
+    async def _follow_run(self) -> None:
+        """Pass an early end on to the course's rounds, and the present sites to the status."""
         while True:
             end = self.home.facts.end
             if end is not None:  # A round of the course may have several of the scripts' rounds, and ends as a whole.
-                self.steering.end_after(math.ceil(end / self.course.trainings))
-            if self.steering.patience != self.meeting.patience:
-                self.steering.patience = self.meeting.patience
-                self.node.notify_change()
-            if self.steering.seats is not None:
+                self.runner.end_after(math.ceil(end / self.course.trainings))
+            if self.course.shape.can_grow:
                 # All sites leave a loop that has an end, so only an endless one forgets those that have left.
-                seats = self.meeting.roll.in_rounds() if self.home.facts.is_endless else self.course.sites
+                seats = self.meeting.roster.in_rounds() if self.home.facts.is_endless else self.course.sites
                 self.process.board.tracker.facts.follow_sites(seats)
-            await self.node.change()  # `ScriptMeeting.end_after` and `hear_patience` make the changes that matter here.
-
-    async def _before_round(self, round: int) -> None:
-        """Store and hand out the mean of the round before this one, which is committed now."""
-        if self.is_server:  # A first site that was left out may come after all others have gone, and asks.
-            self.comparison.has_begun = True
-        await self.newer.begin_round(round)
-        await self.desk.publish(round)
-        # Without `hears_all`, the user wants no slow site to hold up a round.
-        if round and self.course.returns_means and self.course.config().course.hears_all:
-            await self.referee.await_cohort(round - 1)
-
-    # -- the course --------------------------------------------------------------------------------------------------
+            await self.node.change()  # `ScriptMeeting.end_after` makes the change that matters here.
 
     async def planned(self) -> int:
         """Wait until enough scripts have reached their loops. Returns the number of the course's rounds."""
         with self.node.waiting(self.referee.awaited_for_loop, kind=self.attendance.wait_kind):
             # `ScriptMeeting.begin` stores it: at the hub for `LoopReferee.decide`, and elsewhere for the hub's news.
-            await self.until(lambda: self.home.facts.rounds and not self.referee.may_drop_count)
+            await self.tasks.until(lambda: self.home.facts.rounds and not self.referee.may_drop_count)
         assert self.home.facts.rounds is not None, "see above"
         return self.home.facts.rounds
 
-    async def run_course(self, code: OwnCode | None = None, layout: ArrayLayout | None = None) -> None:
+    async def run_course(
+        self, hooks: ScriptHooks, code: OwnCode | None = None, layout: ArrayLayout | None = None
+    ) -> None:
         """Run the course as any host does. Its folder is never marked as ended, so a restart finds the result.
 
         `code` and `layout`: the training and the model of this seat's script, if it has one.
         """
+        self.node.add(ScriptRole(hooks))
         config = self.course.config(await self.planned())
         if self.home.facts.has_no_count:
             await store_as_endless(self.home.path / COURSE_RUN)
@@ -477,8 +393,7 @@ class ScriptSeat:
             self._keep_own_records()  # This comes before any further wait, since the course has closed its files.
         if missed and code is not None and layout is not None:  # An edge server has no script that needs the model.
             await self._end_late(missed.fetched, code, layout, anywhere)
-        self.meeting.is_over = True
-        self.node.notify_change()
+        self.meeting.note_over()
 
     async def _run_unless_replaced(self, host: TrainerNode) -> None:
         try:
@@ -498,10 +413,10 @@ class ScriptSeat:
                 raise CourseError(NO_FINAL_MODEL)
             fetched = await self._fetch_final_model()
         self.home.update(lacks_final_model=fetched is None)
-        await self._save_at_last(partial(self.desk.end_with, fetched, code, layout, options, self.process.display))
+        await self._save_at_last(partial(self.store.end_with, fetched, code, layout, options, self.process.display))
 
     async def _fetch_final_model(self) -> FetchedModel | None:
-        with self.node.waiting(lambda: f"the final model{self.advice()}"):
+        with self.node.waiting(lambda: f"the final model{self.missed.advice()}"):
             return await self.missed.fetch_model()
 
     def _course_options(self) -> NodeOptions:
@@ -517,7 +432,7 @@ class ScriptSeat:
         """Wait until the server is in this run. The course would fail if it found the server in another one."""
         meeting = self.meeting
         if self.course.has_server and meeting.seat:
-            # `ScriptMeeting.news` and `_welcome` end this wait, when the server has named this run over its link.
+            # `ScriptMeeting.news` and `welcome` end this wait, when the server has named this run over its link.
             await wait_while(self.node, lambda: not meeting.is_here(meeting.hub), None)
 
     async def _missed_end(self) -> _EndMissed:
@@ -553,12 +468,6 @@ class ScriptSeat:
         if not self.node.is_running:
             raise LinkClosed("this node has stopped")
 
-    async def coordinate(self) -> None:
-        """Do all the work of a seat without a script."""
-        await self.take_seat(None)
-        self.start(self.run_course)
-        await self.leave()
-
     # -- the end -----------------------------------------------------------------------------------------------------
 
     async def leave(self, last_place: ScriptPlace | None = None) -> None:
@@ -568,17 +477,15 @@ class ScriptSeat:
         """
         meeting = self.meeting
         # `run_course` sets `is_over`, and `ScriptMeeting._take` sets `is_closed` at an edge server. The hub is deserted
-        # once `Whereabouts.note` has stored the last script's goodbye.
-        await self.until(lambda: meeting.is_over or meeting.is_closed or self._is_deserted())
+        # once `ProgressTable.note` has stored the last script's goodbye.
+        await self.tasks.until(lambda: meeting.is_over or meeting.is_closed or self._is_deserted())
         if not meeting.is_over:
-            meeting.is_closed = True
-            # The node stops next, so this news is sent here and awaited. Without it, edge servers would wait for ever.
-            await self.node.tell_all(self.node.peers, meeting.own_news())
-        elif self.is_server:
+            await meeting.close()
+        elif self.meeting.is_server:
             await self._see_sites_off()
         elif not self.home.facts.has_left:  # In gossip, this node may be the adder of the others' last calls.
             outlasting = self.referee.outlast(self.course.sites, last_place)
-            await self.result_of(outlasting, unless=self._have_others_gone_on)
+            await self.tasks.result_of(outlasting, unless=self._have_others_gone_on)
             await self._store_end()
             await self.missed.tell_taken()
         elif not self.course.has_server:
@@ -587,41 +494,37 @@ class ScriptSeat:
 
     def _have_others_gone_on(self) -> bool:
         """Whether the run has ended elsewhere, and no script reports to this node any more."""
-        self.places.look()
-        return self.missed.has_results and all(each.has_left for each in self.places.present.values())
+        self.progress.look()
+        return self.missed.has_results and all(each.has_left for each in self.progress.present.values())
 
     async def _store_end(self, owed: tuple[int, ...] = ()) -> None:
         """Mark the run as finished. From then on it is answered from the folder, so all of it must be there."""
-        await self.until(lambda: self.home.is_saved)  # `await_room` ends this wait, and the next.
+        await self.tasks.until(lambda: self.home.is_saved)  # `await_room` ends this wait, and the next.
         self.home.update(has_left=True, owed=owed)
         self.node.notify_change()
-        await self.until(lambda: self.home.is_saved)
-
-    @property
-    def is_server(self) -> bool:
-        return self.course.has_server and self.meeting.seat == 0
+        await self.tasks.until(lambda: self.home.is_saved)
 
     def _is_deserted(self) -> bool:
         """Whether all scripts have left, although rounds remain."""
         planned = (self.home.facts.rounds or 0) * self.course.trainings
         is_ending = self.means.rounds >= planned or self.meeting.is_cut(self.means.rounds)
-        if not self.is_server or is_ending:  # A course that has made its last mean ends by itself.
+        if not self.meeting.is_server or is_ending:  # A course that has made its last mean ends by itself.
             return False
-        if self.is_own_program and self.home.facts.is_endless:
+        if self._owner.is_own_program and self.home.facts.is_endless:
             return False
         if not self.referee.have_all_left:
             return False
-        return self.referee.unfinished == self.meeting.roll.expected
+        return self.referee.unfinished == self.meeting.roster.expected
 
     async def _see_sites_off(self) -> None:
         """Serve the sites to the ends of their scripts, and note those that a later start must wait for."""
         if self.home.facts.has_left:  # This server was started again only for the sites that have missed the end.
             owed = self.home.facts.owed
             await self.referee.await_return(owed, at_least=len(owed))
-            if self.places.present:
+            if self.progress.present:
                 await self._outlast_outages(owed)
         else:
-            owed = tuple(self.meeting.roll.expected)
+            owed = tuple(self.meeting.roster.expected)
             await self._outlast_outages(owed)
         await self._store_end(tuple(seat for seat in self.referee.unfinished if seat in owed))
 
@@ -635,5 +538,5 @@ class ScriptSeat:
             if not has_site:
                 return
             await self.referee.outlast(seats)
-            if self.places.present:
+            if self.progress.present:
                 return

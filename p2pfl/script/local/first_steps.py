@@ -81,7 +81,7 @@ class FirstSteps:
         self._unchecked = set(self._record.steps)  # the forms that have ended no round since the restart
         self._begun_empty: set[str] = set()  # those whose first step since then had no moments, perhaps rightly
         self._round = 0
-        self._is_in_vain = False
+        self._is_discarded = False
         self._present: dict[str, OptimizerState] = {}  # those that have stepped in this round
 
     def had_moments(self, form: str, round: int) -> bool | None:
@@ -89,10 +89,10 @@ class FirstSteps:
         step = self._record.steps.get(form)
         return step.has_moments if step is not None and step.opening.round == round else None
 
-    def begin_round(self, round: int, *, is_in_vain: bool) -> None:
-        """A round in vain is checked, and not recorded."""
+    def begin_round(self, round: int, *, is_discarded: bool) -> None:
+        """A discarded round is checked, and not recorded."""
         self._round = round
-        self._is_in_vain = is_in_vain
+        self._is_discarded = is_discarded
         self._present = {}
 
     def note(self, state: OptimizerState) -> None:
@@ -160,7 +160,7 @@ class FirstSteps:
         return True
 
     def _store(self, form: str, step: _Step) -> None:
-        if self._is_in_vain or step == self._record.steps.get(form):
+        if self._is_discarded or step == self._record.steps.get(form):
             return
         self._record.steps[form] = step
         with suppress(JournalError):  # the save of the local state reports a full disk

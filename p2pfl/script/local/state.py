@@ -56,7 +56,7 @@ class LocalStateDamaged(Trouble):
 
 
 class LoopPlace(NamedTuple):
-    """Says where a loop keeps its files. The speaker tells it to the other ranks."""
+    """Says where a loop keeps its files. Rank 0 tells it to the other ranks."""
 
     home: str | None
     """None without a folder."""
@@ -76,7 +76,7 @@ class LocalState:
     """That of one loop on one rank. All methods block, and all ranks call them together, except for `leave`."""
 
     def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Event], object]) -> None:
-        self.is_round_in_vain = False
+        self.is_round_discarded = False
         """Whether the present round must leave no trace in the objects. `undo_round` then ends it."""
         self._objects = objects
         self._ranks = ranks
@@ -108,14 +108,14 @@ class LocalState:
     @property
     def will_save(self) -> bool:
         """Whether the end of the present round is saved."""
-        return self._files is not None and not self.is_round_in_vain
+        return self._files is not None and not self.is_round_discarded
 
     def restore(
-        self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_in_vain: bool = False
+        self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_discarded: bool = False
     ) -> bool:
         """Load the last save, for a global model after so many `rounds`. Returns whether there was one.
 
-        `tensors`: those of the model. `goes_on`: whether a round follows. `is_in_vain`: whether the script runs that
+        `tensors`: those of the model. `goes_on`: whether a round follows. `is_discarded`: whether the script runs that
         only to reach a call after its mean. Raises ConfigError and JournalError.
         """
         self._rounds = rounds
@@ -135,12 +135,12 @@ class LocalState:
         saved = files.read(is_usable)
         for problem in files.problems:
             self._tell(LocalStateDamaged(problem))
-        if self._ranks.rank == 0:  # only the speaker's findings reach the gate
+        if self._ranks.rank == 0:  # only rank 0's findings reach the gate
             self._steps = FirstSteps(Path(place.home), place.stage, place.origin)
         if saved is None:
             self._draws = DrawWatch(self._objects.generators, has_drawn=False)
             self._objects.file({})  # what cannot be saved is refused before any training
-            self._find_missing(place, 0, rounds + is_in_vain, goes_on=goes_on)
+            self._find_missing(place, 0, rounds + is_discarded, goes_on=goes_on)
             if rounds and self._objects and not (place.skips_rounds or self._missing):
                 self._tell_of_missing(files, rounds)
             return False
@@ -149,8 +149,8 @@ class LocalState:
         self._first_settings = saved.about["settings"]
         self._seen = saved.about["seen"]
         # A replay is needless if the site has died just after the save at the end of that round.
-        self.is_round_in_vain = is_in_vain or (place.is_replay and saved.about["rounds"] > rounds)
-        if self.is_round_in_vain:
+        self.is_round_discarded = is_discarded or (place.is_replay and saved.about["rounds"] > rounds)
+        if self.is_round_discarded:
             rounds += 1
             self._rounds = rounds
         self._pace = rounds / max(self._seen, 1)
@@ -233,9 +233,9 @@ class LocalState:
             if self._steps is not None:
                 self._objects.found.note_step = self._steps.note
         if self._steps is not None:
-            self._steps.begin_round(number, is_in_vain=self.is_round_in_vain)
+            self._steps.begin_round(number, is_discarded=self.is_round_discarded)
         self._number = number
-        if self.is_round_in_vain:
+        if self.is_round_discarded:
             return
         if number > self._rounds and self._files is not None and not self._skips_rounds:
             self._tell_of_distance(number)
@@ -244,7 +244,7 @@ class LocalState:
     def undo_round(self, tensors: Iterable[Any]) -> None:
         """Load the save again that `restore` has loaded. Raises ConfigError and JournalError."""
         assert self._files is not None, "it has had a save"
-        self.is_round_in_vain = False
+        self.is_round_discarded = False
         if (saved := self._files.read()) is not None:
             self._load(self._files, saved, tensors)
 
@@ -288,7 +288,7 @@ class LocalState:
         ):  # a forked child drops its copy
             return
         with self._turn:
-            if self.is_round_in_vain or (self._is_saved and not has_averaged):
+            if self.is_round_discarded or (self._is_saved and not has_averaged):
                 return
             self._rounds += has_averaged
             self._seen += has_averaged

@@ -1,34 +1,24 @@
-"""The phases of a member's loop of rounds, each with the data that it needs.
+"""The phases of a member's open loop of rounds, each with the data that it needs.
 
-    LoopUnopened -> LoopOpening -> LoopEntered -> RoundTraining -> RoundAveraging
-                                                       ^                |
-                                                       +----------------+-- the mean is loaded, or its call has failed
-                                                       +-- FragmentDue -+   with overlap
-                                                       +-- RoundLost ---+
-                                                       +- RoundDeferred +
+    LoopEntered -> RoundTraining -> RoundAveraging
+                        ^                |
+                        +----------------+-- the mean is loaded, or its call has failed
+                        +-- FragmentDue -+   with overlap
+                        +-- RoundLost ---+
+                        +- RoundDeferred +
 
-`advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase but the first.
+`advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase.
 """
 
 from dataclasses import dataclass
 
-from p2pfl.script.backend.interface import DueFragment, Travelling
+from p2pfl.script.backend.interface import DueFragment, PendingMean
 from p2pfl.sums.vectors import Vector
 
 __all__ = [
-    "FragmentDue", "LoopClosed", "LoopEntered", "LoopOpening", "LoopPhase", "LoopUnopened", "RoundAveraging",
-    "RoundDeferred", "RoundLost", "RoundTraining",
+    "FragmentDue", "LoopClosed", "LoopEntered", "LoopPhase", "RoundAveraging", "RoundDeferred", "RoundLost",
+    "RoundTraining",
 ]  # fmt: skip
-
-
-@dataclass(frozen=True, slots=True)
-class LoopUnopened:
-    """The script has not begun to iterate."""
-
-
-@dataclass(frozen=True, slots=True)
-class LoopOpening:
-    """The member waits for the global model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,18 +28,18 @@ class LoopEntered:
 
 @dataclass(frozen=True, slots=True)
 class RoundTraining:
-    """The script trains. With overlap, the mean of the round before is `travelling` meanwhile."""
+    """The script trains. With overlap, the mean of the round before is `pending` meanwhile."""
 
     number: int
-    travelling: Travelling | None = None
+    pending: PendingMean | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class RoundAveraging:
-    """The script has called `round.average`. A mean is `travelling` until that call has received it."""
+    """The script has called `round.average`. A mean is `pending` until that call has received it."""
 
     number: int
-    travelling: Travelling | None = None
+    pending: PendingMean | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +67,7 @@ class RoundDeferred:
 
 @dataclass(frozen=True, slots=True)
 class LoopClosed:
-    """The loop has ended, or has failed to open."""
-
-    was_entered: bool
+    """The loop has ended."""
 
 
-LoopPhase = (
-    LoopUnopened | LoopOpening | LoopEntered | RoundTraining | RoundAveraging | FragmentDue | RoundLost | RoundDeferred
-    | LoopClosed
-)  # fmt: skip
+LoopPhase = LoopEntered | RoundTraining | RoundAveraging | FragmentDue | RoundLost | RoundDeferred | LoopClosed

@@ -14,6 +14,7 @@ from p2pfl.node.events import Event, Note
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.models import memory_of, shared_model
 from p2pfl.script.backend.settings import LoopSettings
+from p2pfl.script.backend.tree_calls import read_at_once
 from p2pfl.script.local.files import SiteRanks
 from p2pfl.script.local.objects import LocalObjects
 from p2pfl.script.local.state import LocalState, LoopPlace
@@ -117,6 +118,10 @@ class ScriptState:
 
         return [*self.model.tensors(), *personal_tensors(self.local.personal())]
 
+    async def read_ahead(self, read: Callable[[], FlatTree[Any]]) -> Callable[[], FlatTree[Any]]:
+        """Copy a model from its devices once, on another thread. One in host memory is read when it is needed."""
+        return await self.devices.run(partial(read_at_once, read)) if self.devices else read
+
     async def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         """Give the model these numbers, unless the loop is left first."""
         leavings = self._leavings
@@ -141,7 +146,7 @@ class ScriptState:
     async def taking_snapshot(self) -> AsyncIterator[None]:
         """The block for a mean. Meanwhile the local state is copied from its devices, for the end of the round."""
         is_needed = self._local.will_save or self._finite is not None
-        # A `state_dict` may need the other ranks, which now wait for the speaker.
+        # A `state_dict` may need the other ranks, which now wait for rank 0.
         if self._has_other_ranks or not (self.devices and is_needed):
             yield
             return
@@ -151,7 +156,7 @@ class ScriptState:
         finally:
             await to_its_end(taking)  # before the load, since a local object may hold the model
 
-    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
+    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_discarded: bool) -> bool:
         """See `LocalState.restore`."""
         local = self._local
         self.needs_restoring = False
@@ -161,7 +166,9 @@ class ScriptState:
         elif place.home is None and found is not None:  # DP-SGD charges the steps in a state that is kept
             self._unsaved = found.states()
             found.forget()
-        restoring = partial(local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_in_vain=is_in_vain)
+        restoring = partial(
+            local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_discarded=is_discarded
+        )
         is_restored = await self._in_thread(restoring)
         if self._is_endless:
             self._finite = await self._in_thread(partial(FiniteState, self.local, self.model.module))
@@ -218,11 +225,11 @@ class ScriptState:
         local = self._local
         if ended.point == "deferred":
             self._deferred = ended.number
-        if not local.is_round_in_vain:
+        if not local.is_round_discarded:
             await self._in_thread(partial(self._save, local, ended))
         self._edit = await self._compare(self._changes.numel, self._changes.edit)
         # This follows the review, since a local object may hold the model, and put older weights back.
-        if local.is_round_in_vain:
+        if local.is_round_discarded:
             await self._in_thread(partial(local.undo_round, self.model.tensors()))
         self._tell()
 

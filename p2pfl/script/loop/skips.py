@@ -17,7 +17,6 @@ from p2pfl.peer_protocol.calls.grace import GRACE_SECONDS
 from p2pfl.peer_protocol.calls.history import abandoned, abandoned_as_quiet
 from p2pfl.script.backend.interface import GlobalModel, LoopBackend, RoundMean
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.stop_checks.training import TrainingChecks
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout
@@ -57,9 +56,9 @@ class RoundEnd(NamedTuple):
 class RoundSkips:
     """The skipped rounds of one loop, at the rank that has the node."""
 
-    def __init__(self, backend: LoopBackend, checks: TrainingChecks, settings: LoopSettings) -> None:
+    def __init__(self, backend: LoopBackend, settings: LoopSettings) -> None:
         self._backend = backend
-        self._checks = checks
+        self._checks = backend.checks
         self._is_endless = settings.is_endless
         self._count = settings.count
         self._bad_updates = 0  # since the last good one

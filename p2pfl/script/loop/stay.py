@@ -25,7 +25,7 @@ from p2pfl.peer_protocol.status.pooled import PooledHistory, PooledNumber
 from p2pfl.privacy.gate import Gate
 from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.empty_result import LastResult
-from p2pfl.script.backend.interface import LoopBackend
+from p2pfl.script.backend.interface import LoopOpener
 from p2pfl.script.backend.noise import GroupNoise
 from p2pfl.script.backend.run_stop import RunStop
 from p2pfl.script.backend.settings import LoopSettings
@@ -148,8 +148,8 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         self._starts: ScriptStarts | None = None  # from the admission on, if there is a folder to compare with
 
     @abstractmethod
-    async def _new_backend(self, settings: LoopSettings) -> LoopBackend:
-        """See `backend`."""
+    async def _new_opener(self, settings: LoopSettings) -> LoopOpener:
+        """See `opener`."""
 
     @abstractmethod
     async def _open_site(self) -> None:
@@ -214,26 +214,26 @@ class ProcessEntry[ProgramT: MemberProgram](GroupStay):
         return await program.call(self._loop.watching(asked), partial(FlatTree.of, asked.tree))
 
     def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
-        return GroupRounds(self._begin_rounds, model, settings)
+        return GroupRounds(self._begin_rounds, self.node.emit, model, settings)
 
-    async def backend(self, settings: LoopSettings) -> LoopBackend:
-        """The back end of the next loop. Raises UserError."""
+    async def opener(self, settings: LoopSettings) -> LoopOpener:
+        """The opener of the next loop. Raises UserError."""
         try:
             with worded_for(self._options.wording):
-                backend = await self._new_backend(settings)
-            backend.stop.raise_if_stopped()
+                opener = await self._new_opener(settings)
+            opener.stop.raise_if_stopped()
             if self._starts is not None:
                 self._starts.begin_loop(settings.count)
         except Exception:
             if settings.is_endless:  # a service may outlive the task of its loop
                 self.node.emit(HealthChanged("the loop of rounds has failed to begin"))
             raise
-        return backend
+        return opener
 
-    async def _begin_rounds(self, rounds: GroupRounds[Any], settings: LoopSettings) -> LoopBackend:
-        backend = await self.backend(settings)
+    async def _begin_rounds(self, rounds: GroupRounds[Any], settings: LoopSettings) -> LoopOpener:
+        opener = await self.opener(settings)
         self._loop.begin(rounds)
-        return backend
+        return opener
 
     async def finish(self) -> None:
         await self._loop.finish()

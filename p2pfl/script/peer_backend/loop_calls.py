@@ -1,108 +1,114 @@
-"""The calls that a loop of rounds makes to its group. They see the model only as flat bytes.
+"""The calls that an open loop of rounds makes to its group. They see the model only as flat bytes.
 
-    buffers        before a new loop whose model has buffers; see first_buffers.py
-    rounds         gets the global model, which in a new loop is one member's first weights
     join           gets the round with which to go on, at the start and after missed rounds
     round.average  adds this member's model to the mean of a round
     finish         ends the loop for all members
 
-Each of them waits in `Program.ask`. The global model is not kept here, but read from the committed state. So `common`
-may be another one after any wait, also while the script trains.
+opening.py makes the calls before these. Each waits in `Program.ask`. The global model is not kept here, but read from
+the committed state. So `common` may be another one after any wait, also while the script trains.
 """
 
 import asyncio
 import hashlib
 import math
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
-
-import msgspec
 
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.peer_protocol.calls.call import GroupCall, OutlierTest
-from p2pfl.peer_protocol.calls.frozen import FrozenHashes
 from p2pfl.peer_protocol.calls.grace import GRACE_SECONDS
 from p2pfl.peer_protocol.calls.history import CallSkipped, MeanPassed, abandoned
 from p2pfl.peer_protocol.calls.identity import SKIP, CallId, Position
-from p2pfl.peer_protocol.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.peer_protocol.calls.results import Loop, LoopEnd, StepResult
 from p2pfl.peer_protocol.calls.step_messages import ABSENCES
+from p2pfl.peer_protocol.member.member import GroupMember
 from p2pfl.peer_protocol.status.counts import MeansCounted
-from p2pfl.peer_protocol.status.notices import MeanLost, ModelShared
+from p2pfl.peer_protocol.status.notices import MeanLost
 from p2pfl.peer_protocol.status.run_notes import finished_note, joined_note
-from p2pfl.script.backend.first_weights import FirstTensors
 from p2pfl.script.backend.interface import GlobalModel, RoundMean, StartJudge, require_same_layout
-from p2pfl.script.backend.models import SharedModel
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.tree_calls import copy_tree
 from p2pfl.script.local.state import LoopPlace
 from p2pfl.script.local.unended import RoundStart, StartFile
-from p2pfl.script.peer_backend.first_buffers import FirstBuffers
-from p2pfl.script.peer_backend.first_start import PeerStart
 from p2pfl.script.peer_backend.outlier_scale import OutlierScale
 from p2pfl.script.peer_backend.overlap import PeerOverlap
 from p2pfl.script.peer_backend.program import Program
 from p2pfl.script.stop_checks.large_update import MeanShare
-from p2pfl.script.stop_checks.negative_variance import VarianceCheck
 from p2pfl.script.stop_checks.training import TrainingChecks
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.absences.notices import QuietSiteAwaited
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.trees.changes import ChangeMeter
-from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
-from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
-from p2pfl.sums.trees.values import TreeAddend, check_values
+from p2pfl.sums.trees.fragments import has_fragments
+from p2pfl.sums.trees.layout import TreeBytes
+from p2pfl.sums.trees.values import check_values
 from p2pfl.sums.vectors import Vector
 from p2pfl.system.offload import offload
 
-__all__ = ["LoopCalls"]
+__all__ = ["LoopCalls", "committed_model"]
 
-_WORD_BYTES = 4
 _LONGEST_CHANGE = 1e29  # a sum refuses twice that as infinite
+
+
+def committed_model(member: GroupMember, stage: int) -> StepResult:
+    """The global model of the loop in this stage. Raises UserError."""
+    common = member.state.common(stage)
+    if common is None:
+        raise UserError("the group no longer has this loop of rounds; give each loop a run of its own with run=")
+    return common
 
 
 class LoopCalls:
     """The `LoopBackend` among peers: one loop, as the next stage of a member's program."""
 
-    def __init__(self, program: Program, settings: LoopSettings, starts: StartJudge | None = None) -> None:
+    def __init__(
+        self,
+        program: Program,
+        settings: LoopSettings,
+        starts: StartJudge | None,
+        stage: int,
+        form: FlatTree[Any],
+        checks: TrainingChecks,
+    ) -> None:
+        """The group must have committed the start of the loop in this `stage`."""
         self.program = program
         self.node = program.member.node
         self.gate = program.noise.gate
         self.noise = program.noise
         self.stop = program.stop
         self.best = program.best
-        self.stage = 0  # until `opening`
-        self.form: FlatTree[Any]
+        self.stage = stage
+        self.form = form
+        self.checks = checks
         self.replayed: RoundStart | None = None
         """The start of the present round, if a restart runs that again for the local state; see unended.py."""
-        self._start_file: StartFile | None = None
-        self._module: Any = None  # until `opening`, and for a pytree
         self._settings = settings
         self._starts = starts
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
-        self._checks: TrainingChecks  # once the loop is open, like the next two
-        self._scale: OutlierScale
-        self._meter: ChangeMeter
         self._own_weight = 0.0  # of the last call for a mean, whose value the sum frees
         self._is_training_dropped = False
         self._deferred_since = math.inf  # on the event loop's clock, while the present round is deferred
         self._has_told_of_consent = False
+        run = self._member.site.run
+        self._meter = ChangeMeter(form.layout, self._facts.terms.statistics)
+        self._scale = OutlierScale(run.journal_of_pledges(""), f"{self._facts.origin} {stage}")
+        self._start_file: StartFile | None = None
+        # With overlap, a round begins from the site's own training, which no global model brings back.
+        if run.home is not None and not settings.overlap:
+            self._start_file = StartFile(run.home, self.place, form.layout)
 
     # -- what the group has committed --------------------------------------------------------------------------------
 
     @property
     def common(self) -> StepResult:
         """The global model."""
-        common = self._member.state.common(self.stage)
-        if common is None:
-            raise UserError("the group no longer has this loop of rounds; give each loop a run of its own with run=")
-        return common
+        return committed_model(self._member, self.stage)
 
     @property
     def _facts(self) -> Loop:
@@ -174,87 +180,6 @@ class LoopCalls:
         return number + 1 < self._settings.count and has_fragments(self.form.layout)
 
     # -- calls -------------------------------------------------------------------------------------------------------
-
-    def begun_names(self) -> list[str] | None:
-        common = self._member.state.common(self.program.position.stage + 1)
-        return None if common is None else [leaf.name for leaf in TreeLayout.parse(common.layout).leaves]
-
-    @asynccontextmanager
-    async def opening(self, model: SharedModel) -> AsyncIterator[None]:
-        self._module = model.module
-        await self.program.await_background()
-        with self.program.turn():
-            self.stage = self.program.begin_loop(self._settings.count)
-            yield
-            self._tell_what_is_shared(len(model.frozen()))
-
-    async def open(
-        self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, frozen: FrozenHashes, checks: TrainingChecks
-    ) -> None:
-        """Get the global model, which a new loop takes from the lowest seat."""
-        # With the terms in its name, only members with the same terms make the same call.
-        name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
-        identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
-
-        seed = self._settings.first_seed
-        own = FirstTensors(form.layout, addend.content, terms.statistics, self.gate, self._module, seed)
-        start = PeerStart(own, self._member)
-        first = FirstBuffers(start, self.program)
-        with start.answering():
-            # The first weights have no mask, so the buffers in them are first replaced by their masked mean.
-            await first.agree(self.stage)
-            # If the loop has begun, the call holds no value, and so no leader can get this member's weights.
-            has_begun = self._member.state.common(self.stage) is not None
-            offered = None if has_begun else TreeAddend(first.content, 1.0)
-            call = GroupCall(identity, form.layout, offered, terms=terms, frozen=frozen)
-            start.guard(call, first.unmixed, first.means)
-            common = await self.program.ask(call, form)
-        note = await offload(form.layout.numel, own.check_replaced, common.content, common.rounds)
-        if note is not None and self._member.is_new:
-            self.node.emit(note)
-        self.form = form
-        home = self._member.site.run.home
-        # With overlap, a round begins from the site's own training, which no global model brings back.
-        if home is not None and not self._settings.overlap:
-            self._start_file = StartFile(home, self.place, form.layout)
-
-        await self._begin_checks(checks, first)
-        self._history.begin_loop(self._outdated_finish(common))
-
-    async def _begin_checks(self, checks: TrainingChecks, first: FirstBuffers) -> None:
-        """Set up the checks of updates and means. They need the committed facts, so the loop must be open."""
-        layout = self.form.layout
-        statistics = self._facts.terms.statistics
-        checking = partial(VarianceCheck, layout, first.content, statistics, self._settings.bits)
-        variances = await offload(layout.numel, checking, overshoots=self._settings.momentum > 0)
-        self._meter = ChangeMeter(layout, statistics)
-        run = self._member.site.run
-        self._scale = OutlierScale(run.journal_of_pledges(""), f"{self._facts.origin} {self.stage}")
-        run.report_damage()
-        self._checks = checks
-        checks.begin(statistics, variances)
-
-    def _outdated_finish(self, common: StepResult) -> LoopEnd | None:
-        """A committed `finish` that does not hold for this script, since it or the group goes on beyond that.
-
-        A larger `count` continues a finished run.
-        """
-        finish = self._facts.finish
-        if finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds):
-            return finish
-        return None
-
-    def _tell_what_is_shared(self, frozen_tensors: int) -> None:
-        layout = self.form.layout
-        statistics = self._facts.terms.statistics
-        buffers = sum(math.prod(leaf.shape) for at, leaf in enumerate(layout.leaves) if at in statistics)
-        size = layout.nbytes
-        if self._member.commits.is_masked:
-            encoding = TreeEncoding(layout, True, True, self._settings.bits, statistics, is_model=True)
-            size = _WORD_BYTES * encoding.planned().words
-        if self._settings.overlap and has_fragments(layout):
-            size //= FRAGMENTS
-        self.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))
 
     async def round_after(self, last: int | None) -> int | None:
         self.replayed = None
@@ -456,7 +381,7 @@ class LoopCalls:
 
     async def _check_update(self, call: GroupCall) -> None:
         """Show the trained model to the checks. Raises PolicyError."""
-        await self._checks.check_update(
+        await self.checks.check_update(
             call.addend.content,
             self.common.content,
             call.id.position.round,
@@ -490,22 +415,18 @@ class LoopCalls:
             total = self._member.commits.total_weight(common) or weight * len(common.seats)
             own = MeanShare(len(common.seats), weight / total, self._settings.momentum)
             with self.stop.judging(self.stage, common.rounds):
-                self._checks.check_share(common.content, own)
+                self.checks.check_share(common.content, own)
         return common
 
     async def finish(self, rounds: int | None) -> None:
-        await self.program.await_background()  # a travelling mean has the program's turn
+        await self.program.await_background()  # a pending mean has the program's turn
         if rounds is None:
             rounds = self.common.rounds
         last = LoopEnd(rounds, self._settings.count)
         with self.program.turn():
             await self.program.ask(GroupCall(CallId("finish", position=Position(self.stage)), finish=last))
 
-    def close(self, *, was_entered: bool) -> None:
-        if not was_entered:
-            # The script may try this loop again, and must then get the stage in which the others have it.
-            self.program.move_to(self.stage - 1)
-            return
+    def close(self) -> None:
         end = LoopEnd(self.common.rounds, self._settings.count)
         if self._starts is not None and not self.stop.is_stopped:  # accepting the stop may need an edit of the script
             self._starts.end_loop(end.rounds, is_over=end.rounds >= self._end)

@@ -19,7 +19,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, TreeFragment
 from p2pfl.system.cores import sparing_cores
 
-__all__ = ["PeerOverlap", "TravellingMean"]
+__all__ = ["BackgroundMean", "PeerOverlap"]
 
 _SHARE_OF_CORES = 0.5  # the training runs meanwhile, and needs cores even to feed an accelerator
 
@@ -67,21 +67,21 @@ class _PreparedCall:
         self._calls = calls
         self._call = call
 
-    def send(self, check: Callable[[GlobalModel], None]) -> TravellingMean | None:
+    def send(self, check: Callable[[GlobalModel], None]) -> BackgroundMean | None:
         # The call takes its place only now, after all other calls of its round.
         position = self._calls.program.move_to_mean()
         self._call = replace(self._call, id=replace(self._call.id, position=position))
         if not self._calls.is_followed(position.round):
             return None
-        return TravellingMean(self._calls, self._call, check)
+        return BackgroundMean(self._calls, self._call, check)
 
     async def mean(self) -> StepResult | None:
         with self._calls.program.turn():
             return await self._calls.mean(self._call)
 
 
-class TravellingMean:
-    """The `Travelling` among peers. It begins at once, as the program's background."""
+class BackgroundMean:
+    """The `PendingMean` among peers. It begins at once, as the program's background."""
 
     def __init__(self, calls: _Means, call: GroupCall, check: Callable[[StepResult], None]) -> None:
         """`check` judges the mean as soon as it is there, since the script may leave its loop without loading it."""

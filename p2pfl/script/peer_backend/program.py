@@ -277,7 +277,7 @@ class Program:
         return task
 
     async def await_background(self) -> None:
-        """Wait for the mean that travels with overlap. It ends with its call, or by `TravellingMean.cancel`."""
+        """Wait for the mean that travels with overlap. It ends with its call, or by `BackgroundMean.cancel`."""
         if self._background:
             await asyncio.wait(self._background)
 

@@ -19,9 +19,9 @@ from p2pfl.script.backend.tree_calls import TreeCall
 from p2pfl.script.loop.last_loop import LastLoop
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.loop.stay import ProcessEntry
+from p2pfl.script.ranks.calls import RankCalls, seen_through
 from p2pfl.script.ranks.rounds import RankRounds
 from p2pfl.script.ranks.trees import SplitTree
-from p2pfl.script.ranks.voice import SiteVoice, seen_through
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -42,7 +42,7 @@ async def ranks_of(options: GroupOptions) -> Ranks | None:
 
 
 @dataclass(frozen=True)
-class SpeakersNode:
+class RankZeroNode:
     """Stands in for the site's node on the ranks that have none."""
 
     id: str
@@ -56,13 +56,13 @@ class RankEntry:
     """See `GroupStay`."""
 
     def __init__(self, options: GroupOptions, ranks: Ranks, entry: ProcessEntry[Any]) -> None:
-        """`entry`: only the speaker opens it."""
+        """`entry`: only rank 0 opens it."""
         self._entry = entry
         self._options = options
         self._ranks = ranks
-        self._speaker = entry if ranks.speaks else None
-        self._voice = SiteVoice(ranks, self._speaker)
-        self._copies = self._voice.copies()
+        self._own_entry = entry if ranks.is_rank_zero else None
+        self._calls = RankCalls(ranks, self._own_entry)
+        self._copies = self._calls.copies()
         self._loop = LastLoop()
         self._process = os.getpid()
 
@@ -70,61 +70,61 @@ class RankEntry:
 
     @property
     def node(self) -> Node:
-        if self._speaker is not None:
-            return self._speaker.node
-        return cast("Node", SpeakersNode(self._voice.facts.id, self._voice.facts.name))
+        if self._own_entry is not None:
+            return self._own_entry.node
+        return cast("Node", RankZeroNode(self._calls.facts.id, self._calls.facts.name))
 
     @property
     def index(self) -> int:
-        return _known(self._voice.facts.place)
+        return _known(self._calls.facts.place)
 
     @property
     def size(self) -> int:
-        return _known(self._voice.facts.size)
+        return _known(self._calls.facts.size)
 
     @property
     def members(self) -> tuple[str, ...]:
-        return self._voice.facts.members
+        return self._calls.facts.members
 
     @property
     def neighbours(self) -> list[Peer]:
-        return [] if self._speaker is None else self._speaker.neighbours
+        return [] if self._own_entry is None else self._own_entry.neighbours
 
     @property
     def leader(self) -> str | None:
-        return self._voice.facts.leader
+        return self._calls.facts.leader
 
     @property
     def step(self) -> int:
-        return self._voice.facts.step
+        return self._calls.facts.step
 
     @property
     def contributors(self) -> tuple[str, ...]:
-        return self._voice.facts.contributors
+        return self._calls.facts.contributors
 
     @property
     def counted(self) -> bool:
-        return self._voice.facts.counted
+        return self._calls.facts.counted
 
     @property
     def latest(self) -> Any:
-        if self._voice.last is None:
+        if self._calls.last is None:
             return None
-        form, content = self._voice.last
+        form, content = self._calls.last
         return form.rebuilt(content)
 
     @property
     def history(self) -> list[PooledNumber]:
-        return self._voice.history.numbers()
+        return self._calls.history.numbers()
 
     @property
     def is_forked(self) -> bool:
         return os.getpid() != self._process
 
     def invitation(self) -> str:
-        if self._speaker is None:
+        if self._own_entry is None:
             raise UserError("an invitation holds the key, so only rank 0 gets it; ask for it under `if rank == 0`")
-        return self._speaker.invitation()
+        return self._own_entry.invitation()
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
@@ -143,16 +143,16 @@ class RankEntry:
         self._entry.check_endless()
 
     async def ready(self) -> None:
-        await self._voice.together(lambda: self._voice.spoken("ready", ProcessEntry.ready))
+        await self._calls.together(lambda: self._calls.on_rank_zero("ready", ProcessEntry.ready))
 
     async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         call = f"{asked.operation} with name={asked.name!r}" if asked.name else asked.operation
         tree = SplitTree(self._ranks, lambda: asked.tree)
         result: TreeBytes | None = None
 
-        async def speak(speaker: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
+        async def run(entry: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
             nonlocal result
-            program = await speaker.admitted()
+            program = await entry.admitted()
             await program.call(self._loop.watching(asked, tree.whole), tree.whole)
             assert program.last is not None, "the call has a result"
             last: LastResult = program.last
@@ -164,19 +164,19 @@ class RankEntry:
             if tree.is_valid and asked.operation != "sum":  # a sum is never loaded as weights
                 check = self._copies.check_start if asked.operation == "start_from" else self._copies.check_training
                 await asyncio.to_thread(check, call, dict(walk(asked.tree)[0]))
-            fractions = await self._voice.spoken(call, speak, asked.weight)
+            fractions = await self._calls.on_rank_zero(call, run, asked.weight)
             tree.form = tree.form.with_fractions(fractions)
             tree.release()
             return await asyncio.to_thread(tree.scatter, call, result)
 
-        share = await self._voice.together(make)
-        self._voice.last = tree.form, share
+        share = await self._calls.together(make)
+        self._calls.last = tree.form, share
         rebuilt: TreeT = tree.form.rebuilt(share)
         return rebuilt
 
     def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         require(settings.noise is None, ONE_PROCESS)
-        return RankRounds(self._voice, self._loop, model, settings)
+        return RankRounds(self._calls, self._loop, model, settings)
 
     async def finish(self) -> None:
         await self._loop.finish()
@@ -185,18 +185,18 @@ class RankEntry:
 
     async def open(self) -> None:
         require(self._options.noise is None, ONE_PROCESS)
-        await self._voice.together(lambda: self._voice.spoken("the start of `with`", ProcessEntry.open))
+        await self._calls.together(lambda: self._calls.on_rank_zero("the start of `with`", ProcessEntry.open))
 
     async def close(self, error: type[BaseException] | None) -> None:
-        """After an error, a rank hangs up at once. Otherwise all wait until the speaker has left."""
+        """After an error, a rank hangs up at once. Otherwise all wait until rank 0 has left."""
         try:
             error = self._loop.close(error)
             if error is None and self._ranks.is_open:
-                await self._voice.together(lambda: self._voice.spoken("the end of `with`", _leave))
+                await self._calls.together(lambda: self._calls.on_rank_zero("the end of `with`", _leave))
         finally:
             self._ranks.close()
-            if self._speaker is not None:
-                await self._speaker.close(error or RankLost)  # it does nothing if the speaker has left
+            if self._own_entry is not None:
+                await self._own_entry.close(error or RankLost)  # it does nothing if rank 0 has left
 
 
 def _known(number: int | str) -> int:
@@ -205,5 +205,5 @@ def _known(number: int | str) -> int:
     return number
 
 
-async def _leave(speaker: ProcessEntry[Any]) -> None:
-    await speaker.close(None)
+async def _leave(entry: ProcessEntry[Any]) -> None:
+    await entry.close(None)

@@ -1,4 +1,4 @@
-"""The processes of one site, as `torchrun` starts them. The first one *speaks* for the site, and tells the others.
+"""The processes of one site, as `torchrun` starts them. Rank 0 has the site's node, and tells the others.
 
 They talk over a gloo group of their own, in host memory. So they work beside NCCL and from any thread, and leave the
 order and the time-outs of the program's collectives alone. All ranks must make the same calls in the same order.
@@ -41,7 +41,7 @@ class Ranks:
         return self._place
 
     @property
-    def speaks(self) -> bool:
+    def is_rank_zero(self) -> bool:
         """Whether this rank has the site's node."""
         return self._place == 0
 
@@ -60,7 +60,7 @@ class Ranks:
     # -- values ------------------------------------------------------------------------------------------------------
 
     def exchange(self, call: str, value: Any = None) -> list[Any]:
-        """The values of all ranks, as JSON keeps them. The speaker's is first.
+        """The values of all ranks, as JSON keeps them. Rank 0's is first.
 
         `call`: what the program is doing, such as "round.average". Raises UserError if the ranks differ in that.
         """
@@ -80,9 +80,9 @@ class Ranks:
         return list(values)
 
     def outcome(self, call: str, work: Future[Any] | None, is_cancelled: Callable[[], bool] = bool) -> Any:
-        """Wait as long as the speaker's `work` takes. All ranks then get its result as JSON keeps it, or its error.
+        """Wait as long as rank 0's `work` takes. All ranks then get its result as JSON keeps it, or its error.
 
-        Raises CallCancelled on all ranks, once `is_cancelled` is true on one. The speaker must then end its work.
+        Raises CallCancelled on all ranks, once `is_cancelled` is true on one. Rank 0 must then end its work.
         """
         while True:
             news: dict[str, Any] = {}
@@ -106,13 +106,13 @@ class Ranks:
     def gathered[KeyT: (str, int)](
         self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
     ) -> Iterator[tuple[KeyT, Tensor]]:
-        """The whole tensors, one at a time, for the speaker. The other ranks must run the loop too, and get none.
+        """The whole tensors, one at a time, for rank 0. The other ranks must run the loop too, and get none.
 
-        A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
+        A sharded tensor is put together in host memory. Any other is rank 0's own, and no copy.
         """
         for name, (part, _, shape, _), regions in self._shards(call, tensors):
             senders = [place for place, region in enumerate(regions) if regions.index(region) == place]
-            if not self.speaks:
+            if not self.is_rank_zero:
                 if self._place in senders:
                     self._send(part, 0)
             elif senders == [0]:
@@ -132,12 +132,12 @@ class Ranks:
         wholes: Mapping[KeyT, Tensor],
         dtype: torch.dtype | None = None,
     ) -> Iterator[tuple[KeyT, Tensor]]:
-        """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_parts`.
+        """For each tensor, this rank's part of rank 0's values for it, in host memory. See `write_parts`.
 
-        `wholes`: is read only by the speaker, whose parts may be views of it. `dtype`: theirs, if not the tensors'.
+        `wholes`: is read only by rank 0, whose parts may be views of it. `dtype`: theirs, if not the tensors'.
         """
         for name, shard, regions in self._shards(call, tensors):
-            if self.speaks:
+            if self.is_rank_zero:
                 for place in range(1, len(self)):
                     self._send(wholes[name][slices_of(regions[place])], place)
                 yield name, wholes[name][slices_of(regions[0])]
@@ -145,7 +145,7 @@ class Ranks:
                 yield name, self._received(regions[self._place], dtype or shard.part.dtype, 0)
 
     def broadcast(self, values: Tensor) -> None:
-        """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
+        """Copy rank 0's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
 
     def add_up(self, values: Tensor) -> None:
@@ -221,7 +221,7 @@ def _described(error: BaseException) -> tuple[list[str], str, tuple[str, ...]]:
 
 
 def _error_like(kinds: list[str], message: str, rules: list[str]) -> Exception:
-    """An error of the speaker, as the nearest class of p2pfl or of Python that needs only a message."""
+    """An error of rank 0, as the nearest class of p2pfl or of Python that needs only a message."""
     if rules:
         return PolicyError(message, tuple(rules))
     for name in kinds:

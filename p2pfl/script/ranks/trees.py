@@ -1,4 +1,4 @@
-"""A tree of which each rank has a copy or a shard, and of which the speaker adds the whole."""
+"""A tree of which each rank has a copy or a shard, and of which rank 0 adds the whole."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,7 @@ __all__ = ["SplitTree"]
 
 
 class SplitTree:
-    """The speaker's leaves stand for the site, except sharded ones, which are put together in its host memory.
+    """Rank 0's leaves stand for the site, except sharded ones, which are put together in its host memory.
 
     The states of a metric are added over the ranks, as torchmetrics does.
     """
@@ -52,20 +52,20 @@ class SplitTree:
         for number, leaf in enumerate(leaves):
             if leaf.shard is None and is_metric_state(leaf.spec.name):
                 self._states[number] = to_torch(leaf.spec, leaf.raw().copy().data)
-        if self._ranks.speaks:
+        if self._ranks.is_rank_zero:
             self._content = self._layout.blank()
             places = zip(leaves, self._layout.views(self._content), strict=True)
             read_leaves((leaf, entries) for leaf, (_, entries) in places if leaf.shard is None)
 
     def gather(self, call: str) -> None:
-        """Bring the shards and the states of metrics to the speaker. All ranks call it."""
+        """Bring the shards and the states of metrics to rank 0. All ranks call it."""
         self._problem = self._common_problem(call)
         if self._problem:
             return
         views = [] if self._content is None else list(self._layout.views(self._content))
         for number, state in self._states.items():
             self._ranks.add_up(state)
-            if self._ranks.speaks:
+            if self._ranks.is_rank_zero:
                 _, entries = views[number]
                 entries.view(np.uint8)[:] = bytes_of(state)
         try:
@@ -97,10 +97,10 @@ class SplitTree:
         return not self._problem
 
     def whole(self) -> FlatTree[None]:
-        """The site's tree, for the speaker. Raises InvalidTree."""
+        """The site's tree, for rank 0. Raises InvalidTree."""
         if self._problem:
             raise InvalidTree(self._problem)
-        assert self._content is not None, "only the speaker has it, until the result has come"
+        assert self._content is not None, "only rank 0 has it, until the result has come"
         return FlatTree.of_bytes(self._layout, self._content)
 
     def release(self) -> None:
@@ -108,7 +108,7 @@ class SplitTree:
         self._content = None
 
     def scatter(self, call: str, result: TreeBytes | None) -> Vector:
-        """This rank's share of the speaker's result, as the content for `form`. All ranks call it."""
+        """This rank's share of rank 0's result, as the content for `form`. All ranks call it."""
         if not self._shards:
             own = self._layout.blank() if result is None else self._layout.joined(result)
             self._ranks.broadcast(_as_tensor(own))

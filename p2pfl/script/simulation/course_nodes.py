@@ -16,12 +16,12 @@ from p2pfl.node.node import Node
 from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.peer_protocol.member.quiet_log import QuietLog
 from p2pfl.script.backend.settings import LoopSettings
-from p2pfl.script.course_backend.coordinator import coordinate_trial
-from p2pfl.script.course_backend.course import ScriptCourse
-from p2pfl.script.course_backend.entry import CourseEntry
 from p2pfl.script.course_backend.place import CoursePlace
-from p2pfl.script.course_backend.program import CourseProgram
+from p2pfl.script.course_backend.pooling.program import CourseProgram
+from p2pfl.script.course_backend.run.course import ScriptCourse
 from p2pfl.script.course_backend.seat import at_home
+from p2pfl.script.course_backend.serving.coordinator import coordinate_trial
+from p2pfl.script.course_backend.site.entry import CourseEntry
 from p2pfl.script.loop.rounds import GroupRounds
 from p2pfl.script.simulation.member import ScriptStart, SimulatedRounds
 from p2pfl.script.simulation.record import CourseRun, GroupRecord, node_name
@@ -114,4 +114,4 @@ class SimulatedCourseEntry(CourseEntry):
         self._start.tell(GroupRecord.note_step, self._seat.home.facts.run, self.step)
 
     def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
-        return SimulatedRounds(self._begin_rounds, model, settings, self._start, self._note_step)
+        return SimulatedRounds(self._begin_rounds, self.node.emit, model, settings, self._start, self._note_step)

@@ -16,16 +16,17 @@ from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.modules.stateful import is_nnx
+from p2pfl.node.events import Event
 from p2pfl.node.naming import known_name
 from p2pfl.node.node import Node
 from p2pfl.peer_protocol.member.options import GroupOptions
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.script.backend.settings import LoopSettings
 from p2pfl.script.backend.tree_calls import TreeCall, read_at_once
-from p2pfl.script.loop.entry import GroupEntry
 from p2pfl.script.loop.rounds import GroupRound, GroupRounds
 from p2pfl.script.loop.skips import RoundEnd
 from p2pfl.script.loop.stay import ProcessEntry
+from p2pfl.script.peer_backend.entry import GroupEntry
 from p2pfl.script.peer_backend.program import Program
 from p2pfl.script.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
 from p2pfl.script.simulation.deadlines import Deadline, NewDeadlines
@@ -311,7 +312,7 @@ class SimulatedEntry(GroupEntry):
 
     def rounds[TreeT](self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         self._has_loop = True
-        return SimulatedRounds(self._begin_rounds, model, settings, self._start, self.note_step)
+        return SimulatedRounds(self._begin_rounds, self.node.emit, model, settings, self._start, self.note_step)
 
     async def call[TreeT](self, asked: TreeCall[TreeT]) -> TreeT:
         """In a script without `rounds`, each `average` of arrays follows a training."""
@@ -344,12 +345,18 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
     """Each mean follows a training."""
 
     def __init__(
-        self, begin: Any, model: TreeT, settings: LoopSettings, start: ScriptStart, note_step: Callable[[], None]
+        self,
+        begin: Any,
+        emit: Callable[[Event], object],
+        model: TreeT,
+        settings: LoopSettings,
+        start: ScriptStart,
+        note_step: Callable[[], None],
     ) -> None:
         self._loop_number = next(start.loop_numbers)
         # It is the same in every topology, whichever site gives the first weights.
         seed = seeded_bytes(f"{start.plan.group.settings.seed}/first weights/{self._loop_number}", 8)
-        super().__init__(begin, model, replace(settings, first_seed=int.from_bytes(seed)))
+        super().__init__(begin, emit, model, replace(settings, first_seed=int.from_bytes(seed)))
         self._start = start
         self._note_step = note_step
         self._start_hash = ""  # of the model with which the present round has begun, in a restart check

@@ -1,4 +1,4 @@
-"""The checks of a site's training, which `GroupRounds` gives to the back end of any topology.
+"""The checks of a site's training, which are the same in every topology.
 
 A back end only shows them the first weights, each update and each mean. Nothing is sent.
 """
@@ -24,21 +24,22 @@ __all__ = ["TrainingChecks"]
 class TrainingChecks:
     """Finds the mistakes in one loop that no other site could see. Rounds count from 0."""
 
-    def __init__(self, node: Node, stops: Stops, layout: TreeLayout, *, is_endless: bool) -> None:
+    def __init__(
+        self,
+        node: Node,
+        stops: Stops,
+        layout: TreeLayout,
+        statistics: Collection[int],
+        variances: VarianceCheck,
+        *,
+        is_endless: bool,
+    ) -> None:
+        """`statistics`: the numbers of the leaves that the run treats as buffers."""
         self._node = node
         self._is_endless = is_endless
         self._stops = stops
         self._layout = layout
         self._training = TrainingFacts()
-        self._trained: list[int]  # from `begin` on, like the next five
-        self._own_weights: OwnWeightsCheck
-        self._untrained: UntrainedCheck
-        self._variances: VarianceCheck
-        self._masks: MaskCheck
-        self._large: LargeUpdateCheck
-
-    def begin(self, statistics: Collection[int], variances: VarianceCheck) -> None:
-        """Take what depends on the run. `statistics`: the numbers of the leaves that it treats as buffers."""
         self._trained = sorted(set(range(len(self._layout.leaves))) - set(statistics))
         self._own_weights = OwnWeightsCheck(self._stops, self._layout, self._trained)
         self._untrained = UntrainedCheck(self._stops, has_parameters=bool(self._trained))

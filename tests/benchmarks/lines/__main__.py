@@ -36,9 +36,9 @@ def _fresh_processes(rows: Sequence[Row], at_once: int) -> ProcessPoolExecutor:
     os.environ.update(OMP_NUM_THREADS="1", FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
     modules = ["tests.benchmarks.lines.runs", "p2pfl.script.group", "p2pfl.cli.node"]
     modules += [
-        "p2pfl.script.course_backend.entry",
-        "p2pfl.script.course_backend.loop",
-        "p2pfl.script.course_backend.coordinator",
+        "p2pfl.script.course_backend.site.entry",
+        "p2pfl.script.course_backend.site.loop",
+        "p2pfl.script.course_backend.serving.coordinator",
     ]
     if any(row.program in WITH_FLOWER for row in rows):
         modules.append("tests.benchmarks.flower_star")

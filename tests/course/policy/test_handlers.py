@@ -75,16 +75,17 @@ from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.script.backend.best_models import BestModels
 from p2pfl.script.backend.first_comparison import FirstComparison
 from p2pfl.script.backend.run_stop import RunStop
-from p2pfl.script.course_backend.call_member import CallMember, StageRouter
-from p2pfl.script.course_backend.finished_runs import FinishedRuns
-from p2pfl.script.course_backend.means import MeanBook
-from p2pfl.script.course_backend.meeting import ScriptMeeting
-from p2pfl.script.course_backend.model_desk import ModelDesk
-from p2pfl.script.course_backend.newer_model import NewerModel
-from p2pfl.script.course_backend.own_report import OwnReport
-from p2pfl.script.course_backend.program import CourseProgram
-from p2pfl.script.course_backend.server_runs import Lobby
-from p2pfl.script.course_backend.whereabouts import Whereabouts
+from p2pfl.script.course_backend.pooling.call_member import CallMember, StageRouter
+from p2pfl.script.course_backend.pooling.program import CourseProgram
+from p2pfl.script.course_backend.pooling.reporter import ProgressReporter
+from p2pfl.script.course_backend.run.admission import SeatAdmission
+from p2pfl.script.course_backend.run.contributors import ContributorLog
+from p2pfl.script.course_backend.run.finished_runs import FinishedRuns
+from p2pfl.script.course_backend.run.meeting import ScriptMeeting
+from p2pfl.script.course_backend.run.model_store import ModelStore
+from p2pfl.script.course_backend.run.newer_model import RollbackGuard
+from p2pfl.script.course_backend.run.progress import ProgressTable
+from p2pfl.script.course_backend.serving.server_runs import Lobby
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.studies.runners.script_jobs import ScriptJobs
@@ -130,12 +131,13 @@ OF_EVERY_HOST = (
     SlowPeers,
     CourseServer,
     ConsentExchange,  # only with masks
-    OwnReport,  # only with a script, like the rest
+    ProgressReporter,  # only with a script, like the rest
     ScriptMeeting,
-    Whereabouts,
+    SeatAdmission,
+    ProgressTable,
 )
 OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see script/course_backend/test_cheating.py
-OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk, NewerModel)  # see that file and test_recovery.py beside it
+OF_A_SCRIPTS_SERVER = (Lobby, ContributorLog, ModelStore, RollbackGuard)  # see that file and test_recovery.py beside it
 OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see script/course_backend/test_ends.py
 OF_A_NEW_LOOP = (FirstComparison,)  # only for members; see script/backend/test_first_comparison.py
 OF_A_STOPPED_RUN = (RunStop,)  # only for members; see script/backend/test_run_stop.py

@@ -12,7 +12,7 @@ from p2pfl.cli.main import main
 from p2pfl.errors import ImpossibleValue, PolicyError
 from p2pfl.script.backend.run_stop import TellStop
 from p2pfl.script.backend.stop_record import MeanStop, StopRecord
-from p2pfl.script.course_backend.loop import CourseLoop
+from p2pfl.script.course_backend.site.loop import CourseLoop
 from tests.peer_protocol.members import Hosts, as_after_a_kill, until
 from tests.script.course_backend.embedded import SERVER, SITES, TOPOLOGIES, places
 

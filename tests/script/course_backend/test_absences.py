@@ -12,7 +12,7 @@ import pytest
 import p2pfl
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.errors import P2pflError, SumLost, TooFewMembers
-from p2pfl.script.course_backend.call_sum import CallSum
+from p2pfl.script.course_backend.pooling.call_sum import CallSum
 from p2pfl.script.simulation.wiring import signer_of
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.left_out import OWN, store_left_out

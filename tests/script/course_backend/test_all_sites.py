@@ -7,7 +7,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import PolicyError, TooFewMembers
-from p2pfl.script.course_backend.call_sum import CallSum
+from p2pfl.script.course_backend.pooling.call_sum import CallSum
 from tests.script.course_backend.test_courses import CONSENT, STAR, run
 from tests.script.course_backend.users_nodes import host_index
 from tests.script.simulation.test_scripts import outage

@@ -8,10 +8,10 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import AggregationAborted, P2pflError, TooFewMembers
-from p2pfl.script.course_backend.call_sum import CallSum
-from p2pfl.script.course_backend.finished_runs import FetchFinal
-from p2pfl.script.course_backend.means import AskRecord
-from p2pfl.script.course_backend.messages import (
+from p2pfl.script.course_backend.pooling.call_sum import CallSum
+from p2pfl.script.course_backend.run.contributors import AskRecord
+from p2pfl.script.course_backend.run.finished_runs import FetchFinal
+from p2pfl.script.course_backend.run.messages import (
     AnswerCall,
     AskOutcome,
     CallOutcome,
@@ -20,8 +20,8 @@ from p2pfl.script.course_backend.messages import (
     ScriptPlace,
     ScriptStage,
 )
-from p2pfl.script.course_backend.model_desk import FetchMean
-from p2pfl.script.course_backend.results import packed
+from p2pfl.script.course_backend.run.model_store import FetchMean
+from p2pfl.script.course_backend.run.results import packed
 from p2pfl.sums.trees.flat import FlatTree
 from tests.script.course_backend.test_courses import CONSENT, RING, STAR, run, within
 from tests.script.simulation.test_scripts import outage

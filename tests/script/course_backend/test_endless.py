@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.peer_protocol.calls.results import LoopTerms
-from p2pfl.script.course_backend.vector import CourseVector
+from p2pfl.script.course_backend.site.vector import CourseVector
 from p2pfl.sums.trees.flat import FlatTree
 from tests.script.course_backend.users_nodes import OnUsersNodes, host_index, new_group, run_sites
 from tests.script.simulation.test_scripts import outage

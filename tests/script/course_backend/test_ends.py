@@ -14,8 +14,8 @@ import p2pfl
 from p2pfl.errors import AggregationAborted, ConfigError, JournalError, RemoteError
 from p2pfl.journal.disk import Folder
 from p2pfl.node.peer import Peer
-from p2pfl.script.course_backend.finished_runs import AskRunEnd, FetchFinal, FetchRecord, FetchResults, FinishedRuns
-from p2pfl.script.course_backend.record import RunHome
+from p2pfl.script.course_backend.run.finished_runs import AskRunEnd, FetchFinal, FetchRecord, FetchResults, FinishedRuns
+from p2pfl.script.course_backend.run.record import RunHome
 from p2pfl.script.course_backend.seat import ScriptSeat
 from p2pfl.script.places.simulated import simulated_host
 from p2pfl.script.simulation.member import ScriptStart

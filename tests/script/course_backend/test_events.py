@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl import LoopLeftAlone, MeanMissed, MeansCounted, ResultIncomplete, RoundAveraged, RoundsAbandoned
 from p2pfl.node.events import Observer, UpdateMissing
-from p2pfl.script.course_backend.means import AskRecord
+from p2pfl.script.course_backend.run.contributors import AskRecord
 from tests.script.course_backend.test_contract import GOSSIP, Script, cut_off, everywhere, only
 from tests.script.simulation.test_scripts import outage
 

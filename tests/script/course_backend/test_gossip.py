@@ -12,12 +12,11 @@ import p2pfl
 from p2pfl.errors import ImpossibleValue
 from p2pfl.node.waits.pace import hang_up
 from p2pfl.rounds.finish.agreeing import MeanOfModels
-from p2pfl.rounds.gossip import node as gossip_node
 from p2pfl.rounds.gossip.outbox import RoundOutbox
 from p2pfl.rounds.gossip.round_weights import ModelWeight, RoundWeight
 from p2pfl.rounds.gossip.row_counts import SiteWeight
 from p2pfl.rounds.gossip.synchronous import Mixer, Model
-from p2pfl.rounds.steering import Steering
+from p2pfl.script.course_backend.hooks import NodeHooks
 from p2pfl.script.stored.group_model import stored_model
 from tests.script.simulation.test_scripts import outage
 
@@ -35,18 +34,18 @@ class Mean(NamedTuple):
 def means(monkeypatch):
     """The means that the nodes have noted, by round and seat."""
     found = {}
-    note_mean = gossip_node.note_mean
+    note_mean = NodeHooks.note_mean
 
-    async def noting(node, mean):
-        found[mean.round, node.seat] = Mean(set(mean.seats), mean.params.numpy().copy())
-        await note_mean(node, mean)
+    async def noting(hooks, mean):
+        found[mean.round, hooks._meeting.seat] = Mean(set(mean.seats), mean.params.numpy().copy())
+        await note_mean(hooks, mean)
 
-    monkeypatch.setattr(gossip_node, "note_mean", noting)
+    monkeypatch.setattr(NodeHooks, "note_mean", noting)
     return found
 
 
 def be_patient(monkeypatch, seconds):
-    monkeypatch.setattr(Steering, "patience", property(lambda _: seconds, lambda *_: None), raising=False)
+    monkeypatch.setattr(NodeHooks, "patience", seconds)
 
 
 def run(settings, weights, before=lambda *_: None, after=lambda *_: None, caught=(), **more):
@@ -230,16 +229,17 @@ def test_a_dead_site_gets_the_patience_once(settings, means, monkeypatch, tmp_pa
 @pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
 @pytest.mark.parametrize("patience", [0, 250])
 def test_a_frozen_site_is_left_out_unless_it_thaws_within_the_patience(settings, patience, means, monkeypatch):
-    note_mean = gossip_node.note_mean
+    note_mean = NodeHooks.note_mean
 
-    async def freezing(node, mean):
+    async def freezing(hooks, mean):
+        node = hooks._meeting.node
         network, loop = node.transport.network, asyncio.get_running_loop()
         if mean.round == 0 and node.seat != 2:
             loop.call_later(5, network.partition, "site-2", f"site-{node.seat}")
             loop.call_later(205, network.heal, "site-2", f"site-{node.seat}")
-        await note_mean(node, mean)
+        await note_mean(hooks, mean)
 
-    monkeypatch.setattr(gossip_node, "note_mean", freezing)
+    monkeypatch.setattr(NodeHooks, "note_mean", freezing)
     be_patient(monkeypatch, patience)
     results = run(settings, np.ones((2, 4)), caught=p2pfl.RoundsAbandoned).results
     assert [isinstance(each, str) for each in results] == [False, False, settings is RING and not patience, False]

@@ -7,7 +7,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.peer_protocol.calls.results import LoopTerms
-from p2pfl.script.course_backend.vector import CourseVector
+from p2pfl.script.course_backend.site.vector import CourseVector
 from p2pfl.sums.trees.flat import FlatTree
 from tests.script.course_backend.test_courses import STAR, run
 from tests.sums.trees.test_update_covers import ROWS, share_read

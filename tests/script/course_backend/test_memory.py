@@ -9,7 +9,7 @@ import torch
 
 import p2pfl
 from p2pfl.peer_protocol.calls.results import LoopTerms
-from p2pfl.script.course_backend.vector import CourseVector
+from p2pfl.script.course_backend.site.vector import CourseVector
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK
 

@@ -12,7 +12,7 @@ import p2pfl
 from p2pfl.algorithms import Averaging, FedAvgSettings, Strategy, Trained, Training, server_algorithm
 from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.steering import WatchedSteps
+from p2pfl.rounds.script_hooks import WatchedSteps
 from tests.script.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow

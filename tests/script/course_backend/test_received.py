@@ -12,10 +12,10 @@ from p2pfl.errors import P2pflError
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.messages import Finish
 from p2pfl.rounds.server.clients import Clients
-from p2pfl.script.course_backend import adder, program
-from p2pfl.script.course_backend.call_sum import CallSum
-from p2pfl.script.course_backend.messages import AnswerCall, CallOutcome, PooledCall, ScriptPlace, ScriptStage
-from p2pfl.script.course_backend.received import GivenModel, Received
+from p2pfl.script.course_backend.pooling import adder, program
+from p2pfl.script.course_backend.pooling.call_sum import CallSum
+from p2pfl.script.course_backend.pooling.received import GivenModel, ReceivedClaims
+from p2pfl.script.course_backend.run.messages import AnswerCall, CallOutcome, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.sums.claims import are_consistent
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.trees.flat import FlatTree
@@ -167,7 +167,7 @@ CALL = PooledCall("sum", "", program._text(FlatTree.of(1)))
 
 def told(*contents, needs_all_sites=True, **changes):
     """A site that has got one result in each round, or none for None."""
-    received = Received(needs_all_sites=needs_all_sites)
+    received = ReceivedClaims(needs_all_sites=needs_all_sites)
     for round, content in enumerate(contents):
         place = ScriptPlace(ScriptStage.LOOP, round, is_after_mean=True)
         if content is not None:
@@ -248,7 +248,7 @@ def test_with_all_sites_one_site_cannot_be_left_with_its_own_value(is_in_round, 
 @pytest.mark.parametrize("needs_all_sites", [False, True])
 async def test_a_site_that_has_left_by_its_own_choice_may_have_an_older_model(needs_all_sites):
     async def claim_of(rounds, digest, *, has_left):
-        received = Received(needs_all_sites=needs_all_sites)
+        received = ReceivedClaims(needs_all_sites=needs_all_sites)
         received.model = GivenModel(rounds, lambda: asyncio.sleep(0, digest))
         return await received.model_claim(has_left_loop=has_left)
 

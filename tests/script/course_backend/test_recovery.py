@@ -9,7 +9,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import CourseError, RemoteProtocolError
-from p2pfl.script.course_backend.newer_model import NameModel, NewerModel, ReturnModel, ServerBehind
+from p2pfl.script.course_backend.run.newer_model import NameModel, ReturnModel, RollbackGuard, ServerBehind
 from p2pfl.sums.protocols.secagg_client import Client
 
 pytestmark = pytest.mark.slow
@@ -161,7 +161,7 @@ async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(tmp_path):
     nodes.start("server", *SITES)
     await nodes.reach(1)
     north = nodes.nodes["north"]
-    [role] = [each for each in north.roles if isinstance(each, NewerModel)]
+    [role] = [each for each in north.roles if isinstance(each, RollbackGuard)]
     south = north.peer(nodes.nodes["south"].id)
     role.stop(ServerBehind("stop"), south)
     with pytest.raises(RemoteProtocolError):

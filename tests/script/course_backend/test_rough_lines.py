@@ -10,7 +10,7 @@ import pytest
 import p2pfl
 from p2pfl.consensus import replica
 from p2pfl.node.settings import OF_HOSTS
-from p2pfl.script.course_backend.missed_end import EndWatch
+from p2pfl.script.course_backend.run.missed_end import EndWatch
 from p2pfl.studies.trainings.plan import TrainingOutcome
 from p2pfl.studies.trainings.published import FetchPart, FilePart, download, fingerprint, read_part
 from p2pfl.sums.sliced import pieces

@@ -10,7 +10,7 @@ from p2pfl.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.course.building.seats import build_topology
 from p2pfl.course.hosting import server_memory
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.script.course_backend.course import ScriptCourse
+from p2pfl.script.course_backend.run.course import ScriptCourse
 
 WEIGHTS = 250
 STAR = {"topology.family": "star"}

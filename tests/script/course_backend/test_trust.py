@@ -16,10 +16,10 @@ from p2pfl.course.hosting.options import NodeOptions
 from p2pfl.course.runs.script_folders import course_home
 from p2pfl.course.status.board import StatusBoard
 from p2pfl.errors import P2pflError, PolicyError, TooFewMembers
-from p2pfl.script.course_backend.coordinator import _Coordinator, coordinate_trial
-from p2pfl.script.course_backend.course import ScriptCourse
+from p2pfl.script.course_backend.run.course import ScriptCourse
 from p2pfl.script.course_backend.seat import at_home
-from p2pfl.script.course_backend.server_runs import ServerRuns
+from p2pfl.script.course_backend.serving.coordinator import _Coordinator, coordinate_trial
+from p2pfl.script.course_backend.serving.server_runs import ServerRuns
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 from tests.peer_protocol.members import all_of, until

@@ -10,7 +10,7 @@ import p2pfl
 from p2pfl.errors import ConfigError, RemoteError, SumLost, UserError
 from p2pfl.script.backend.best_models import BestModels, CompareBest, FetchBest
 from p2pfl.script.backend.interface import RoundMean
-from p2pfl.script.course_backend.model_desk import ModelDesk
+from p2pfl.script.course_backend.run.model_store import ModelStore
 from p2pfl.script.peer_backend.loop_calls import LoopCalls
 from p2pfl.script.stored.group_model import stored_model
 from tests.peer_protocol.members import Hosts, as_after_a_kill, until
@@ -165,7 +165,7 @@ async def test_a_server_that_has_lost_the_round_takes_it_from_most_sites(tmp_pat
     async def lost(desk, rounds):
         return None
 
-    monkeypatch.setattr(ModelDesk, "own_model", lost)
+    monkeypatch.setattr(ModelStore, "own_model", lost)
     means = {}
     async with places("memory") as where:
         await ends_of(where, "star", script(4, means), tmp_path)

@@ -11,7 +11,7 @@ from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.node.events import Note
 from p2pfl.peer_protocol.status.notices import MeanLost
-from p2pfl.script.peer_backend.overlap import TravellingMean
+from p2pfl.script.peer_backend.overlap import BackgroundMean
 from p2pfl.system import cores
 from tests.peer_protocol.members import Hosts, consenting, once, until
 from tests.sweeps import full
@@ -276,11 +276,11 @@ def test_narrow_fragments_of_one_large_tensor():
 @consenting
 @pytest.mark.parametrize("is_forged", [False, True])
 def test_a_member_that_is_not_in_a_mean_checks_the_fragments_that_it_does_not_load(is_forged, monkeypatch):
-    result = TravellingMean.result
+    result = BackgroundMean.result
 
-    def forged(travelling):
-        common = result(travelling)
-        return replace(common, content=common.content ^ (is_forged and not travelling.is_counted))
+    def forged(pending):
+        common = result(pending)
+        return replace(common, content=common.content ^ (is_forged and not pending.is_counted))
 
     async def program(group, member):
         async for each in group.rounds(start(), 5, overlap=True):
@@ -288,5 +288,5 @@ def test_a_member_that_is_not_in_a_mean_checks_the_fragments_that_it_does_not_lo
             train(each.state, member)
             await each.average(weight=(member, each.number) != (3, 1))
 
-    monkeypatch.setattr(TravellingMean, "result", forged)
+    monkeypatch.setattr(BackgroundMean, "result", forged)
     assert isinstance(run_virtual(Hosts(4).run(program))[3], RemoteProtocolError) == is_forged

@@ -53,7 +53,7 @@ def loop(group, model):
 
 @contextmanager
 def warned(*words):
-    """The speaker gives one note about ranks for each of the words, and no other."""
+    """Rank 0 gives one note about ranks for each of the words, and no other."""
     handler = logging.handlers.BufferingHandler(10_000)
     logging.getLogger("p2pfl").addHandler(handler)
     with site() as group:

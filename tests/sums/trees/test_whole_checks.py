@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl.errors import InvalidTree
 from p2pfl.peer_protocol.calls.results import LoopTerms
-from p2pfl.script.course_backend.vector import CourseVector
+from p2pfl.script.course_backend.site.vector import CourseVector
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend, check_values
 

@@ -5,7 +5,7 @@ from p2pfl.errors import PolicyError, require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.modules.buffers import KEEP_LOCAL, is_blank
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.text import joined
 
 __all__ = ["with_checked_buffers"]
@@ -16,10 +16,10 @@ _PRETRAINED = ("running_mean", "running_var", "num_batches_tracked")
 
 def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
     """The model that may leave. It names the buffers that may hold the site's data. Raises PolicyError."""
-    steering = steering_of(policy.node)
-    if steering is not None:  # a script with a `Group` compares its weights with the other sites'
+    script = script_of(policy.node)
+    if script.traits.owns_training:  # a script with a `Group` compares its weights with the other sites'
         require(
-            steering.may_give_first,
+            script.may_give_first,
             "the hub asks for this site's first weights, but the run has begun, or is to begin with the first site's; "
             "give all sites another name in run=",
         )

@@ -40,7 +40,7 @@ from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.run_links import COURSE_CAPS
 from p2pfl.node.waiting import Patience
-from p2pfl.rounds.steering import steering_of
+from p2pfl.rounds.script_hooks import script_of
 from p2pfl.system.forks import handle_signals
 from p2pfl.terminal.console import Display, LoggedDisplay
 from p2pfl.terminal.exit_codes import Exit, at_last, exit_of
@@ -132,7 +132,7 @@ class NodeProcess:
                         self._access.finish()
             except asyncio.CancelledError:
                 # An endless course reports its newest model instead.
-                reports = self.board.tracker.facts.shape.is_endless and steering_of(self.node) is None
+                reports = self.board.tracker.facts.shape.is_endless and not script_of(self.node).traits.owns_run
                 if self._resumes and not reports:
                     self.display.line("stopped; the same command resumes")
                 raise

@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from p2pfl.course.hosting.node_process.process import NextProgram
 from p2pfl.course.hosting.options import NodeOptions
-from p2pfl.script.course_backend.coordinator import _Coordinator
-from p2pfl.script.course_backend.course import ScriptCourse
-from p2pfl.script.course_backend.server_runs import ServerRuns
+from p2pfl.script.course_backend.run.course import ScriptCourse
+from p2pfl.script.course_backend.serving.coordinator import _Coordinator
+from p2pfl.script.course_backend.serving.server_runs import ServerRuns
 from p2pfl.script.simulation.course_nodes import _place, _SimulatedProcess
 from p2pfl.script.simulation.record import node_name
 from p2pfl.script.simulation.turns import outside_of_script

@@ -1,0 +1,1 @@
+"""The server and the edge servers, which have no script and no data."""

@@ -6,7 +6,7 @@ BIN := .venv/bin
 # Tests start hundreds of processes, each of which would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-chosen test-slow test-all lint types docs bench clean
+.PHONY: demo test test-chosen test-rest test-times test-all lint types docs bench clean
 
 demo: .venv/package
 	$(BIN)/python examples/demo.py
@@ -22,8 +22,12 @@ test-chosen: .venv/installed # one of the tests is `make docs`
 # PART=2/3 runs the second of three parts.
 PART ?= 1/1
 
-test-slow: .venv/installed
-	$(PYTEST) --durations 15 --part slow --share $(PART)
+test-rest: .venv/installed
+	$(PYTEST) --durations 15 --part rest --share $(PART)
+
+# TEST_OPTIONS=tests/FOLDER refreshes the times of one folder.
+test-times: .venv/installed
+	$(PYTEST) --durations 15 --part slow --share $(PART) --record-times
 
 test-all: .venv/installed lint types
 	$(PYTEST) -m "" --hypothesis-profile thorough

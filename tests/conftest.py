@@ -22,6 +22,7 @@ from p2pfl.system.users_code import is_users_file
 from tests.parts import PARTS, Share
 from tests.preloaded import STARTERS, forking, forking_workers
 from tests.sweeps import further_pairings
+from tests.times import Recorder
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
@@ -35,7 +36,8 @@ hypothesis.settings.load_profile("quick")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test-PART`")
+    parser.addoption("--part", choices=PARTS, help="run only one part of the tests; see tests/parts.py")
+    parser.addoption("--record-times", action="store_true", help="store the times by which CI chooses its cases")
     parser.addoption("--share", metavar="K/N", help="divide the files into N shares, and run only the K-th")
 
 
@@ -44,6 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(PARTS[part]())
     if share := config.getoption("--share"):
         config.pluginmanager.register(Share(share))
+    if config.getoption("--record-times"):
+        config.pluginmanager.register(Recorder())
 
 
 @pytest.hookimpl(optionalhook=True)

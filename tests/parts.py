@@ -1,16 +1,18 @@
 """Plugins for pytest that divide the tests into a quick and a slow part.
 
 The quick part has the tests without a mark, and the first case of each test that is marked `smoke`. CI runs it,
-and then the chosen tests of the slow part: all but those that are marked `costly`.
+and then the chosen cases of the slow part, of which each function has at least one; see times.py.
 """
 
 import re
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+
+from tests.times import case_of, function_of, is_whole, left_out, read_times
 
 QUICK_SECONDS = 0.1
 """The time that a test function without a mark may take. The quick part has thousands of them."""
@@ -25,30 +27,26 @@ def has_only_slow_tests(path: Path) -> bool:
     return _SLOW_FILE.search(text) is not None and "pytest.mark.smoke" not in text
 
 
-def function_of(node_id: str) -> str:
-    """The id of a test without its parameters, and without the group that xdist adds."""
-    return re.split(r"[\[@]", node_id)[0]
-
-
-def only_full(items: Iterable[pytest.Item]) -> list[str]:
-    """The test functions that have only `full` cases."""
-    is_full: dict[str, bool] = {}
+def missing_in_ci(items: Iterable[pytest.Item]) -> list[str]:
+    """The test functions whose marks leave no case to CI, although they need no download and no hours."""
+    is_missing: dict[str, bool] = {}
     for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        is_hidden = bool(marks & {"full", "skip"}) and not marks & {"download", "soak"}
         function = function_of(item.nodeid)
-        is_full[function] = is_full.get(function, True) and item.get_closest_marker("full") is not None
-    return [function for function in is_full if is_full[function]]
+        is_missing[function] = is_missing.get(function, True) and is_hidden
+    return [function for function in is_missing if is_missing[function]]
 
 
-def checks_compatibility(item: pytest.Item) -> bool:
-    """Whether a test lies in `tests/releases`, or has the mark of those that use a release's data or code elsewhere."""
-    return item.path.parent.name == "releases" or item.get_closest_marker("compatibility") is not None
-
-
-def is_costly(item: pytest.Item) -> bool:
-    """Whether a case has the mark `costly`, and is not among the ids that the mark spares with `but`."""
-    mark = item.get_closest_marker("costly")
-    case = item.callspec.id if hasattr(item, "callspec") else None
-    return mark is not None and case not in mark.kwargs.get("but", ())
+def not_chosen(items: Iterable[pytest.Item], root: Path) -> set[pytest.Item]:
+    """The slow cases that CI leaves to `make test-rest`."""
+    times = read_times(root)
+    functions: dict[str, dict[str, pytest.Item]] = defaultdict(dict)
+    for item in items:
+        # A case that `-m` removes, or that never runs, must not pass for the cheapest.
+        if not (is_whole(item) or any(map(item.get_closest_marker, ("full", "download", "soak", "skip")))):
+            functions[function_of(item.nodeid)][case_of(item.nodeid)] = item
+    return {cases[case] for function, cases in functions.items() for case in left_out(cases, times.get(function, {}))}
 
 
 def quick_among(items: Iterable[pytest.Item]) -> set[pytest.Item]:
@@ -106,8 +104,8 @@ class Slow:
 
     @pytest.hookimpl(tryfirst=True)  # before `-m` removes the full cases
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        if functions := only_full(items):
-            raise pytest.UsageError(f"only `full` cases, which no release runs: {', '.join(functions)}; use `slow`")
+        if functions := missing_in_ci(items):
+            raise pytest.UsageError(f"CI has no case of {', '.join(functions)}; take `full` or `skip` off one")
         skipped = set(config.cache.get(_SKIPPED, []))
         quick = quick_among(items)
         items[:] = [
@@ -118,12 +116,23 @@ class Slow:
 
 
 class Chosen(Slow):
-    """Keeps the slow tests that CI runs. No mark takes a check of compatibility out of them."""
+    """Keeps the slow cases that CI runs."""
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         super().pytest_collection_modifyitems(config, items)
-        items[:] = [item for item in items if checks_compatibility(item) or not is_costly(item)]
+        rest = not_chosen(items, config.rootpath)
+        items[:] = [item for item in items if item not in rest]
+
+
+class Rest(Slow):
+    """Keeps the other slow cases."""
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        super().pytest_collection_modifyitems(config, items)
+        rest = not_chosen(items, config.rootpath)
+        items[:] = [item for item in items if item in rest]
 
 
 class Share:
@@ -141,4 +150,4 @@ class Share:
         return True if collection_path.match("test_*.py") and not is_own else None
 
 
-PARTS = {"quick": Quick, "chosen": Chosen, "slow": Slow}
+PARTS = {"quick": Quick, "chosen": Chosen, "rest": Rest, "slow": Slow}

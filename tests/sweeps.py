@@ -1,6 +1,6 @@
 """Which cases of a test run when.
 
-Each method and each fault has a usual case, in the tests that are about it. `make test` or `make test-slow` runs it.
+Each method and each fault has a usual case, in the tests that are about it. times.py chooses among those for CI.
 `full` cases wait for `make test-all`, and are of two kinds:
 
 - further seeds and sizes;
@@ -10,14 +10,12 @@ Each method and each fault has a usual case, in the tests that are about it. `ma
 `full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several. Hypothesis
 tries the same 25 examples in each run, and 100 new ones in `make test-all`.
 
-Every test function runs in `make test` or `make test-slow`, unless it is marked `download` or `soak`. Whatever they
-cost, CI keeps a script in each topology, one journey for each other area, tests/releases, and the tests that are marked
-`compatibility`.
+Every test function has a case in CI, unless it is marked `download` or `soak`.
 
-Before you mark a case `full` or `costly`, check that CI still reaches its branches, above all in group, consensus, sums
-and privacy:
+Before you mark a case `full`, check that the usual ones still reach its branches, above all in peer_protocol,
+consensus, sums and privacy:
 
-    coverage run --branch --include='p2pfl/peer_protocol/*' -m pytest -m 'not (full or costly)' tests/peer_protocol
+    coverage run --branch --include='p2pfl/peer_protocol/*' -m pytest tests/peer_protocol
 """
 
 import os
@@ -62,7 +60,7 @@ def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
 def further_pairings(cases: list[pytest.Function]) -> list[pytest.Function]:
     """The cases of a product that are left over once each value of each `parametrize` has a case.
 
-    CI also keeps the cases whose ids are arguments of the mark `pairings`.
+    The cases whose ids are arguments of the mark `pairings` are never left over.
     """
     left = {case: [*enumerate(case.callspec._idlist)] for case in cases if not case.get_closest_marker("full")}
     uses: Counter[tuple[int, str]] = Counter()

@@ -32,13 +32,14 @@ def serve(orders: socket.socket) -> tuple[dict[str, Any], list[int]]:
         order, streams, _, _ = socket.recv_fds(orders, MAX_BYTES, 3)
         if not order:
             os._exit(0)
-        if fork_orphan(orders):
-            return json.loads(order), streams
+        order = json.loads(order)
+        if fork_orphan(orders, order):
+            return order, streams
         for stream in streams:
             os.close(stream)
 
 
-def fork_orphan(orders: socket.socket) -> bool:
+def fork_orphan(orders: socket.socket, order: dict[str, Any]) -> bool:
     """Fork a process that the test adopts, and tell the test its id. Returns whether this is the new process."""
     reading, writing = os.pipe()
     if parent := os.fork():
@@ -48,14 +49,45 @@ def fork_orphan(orders: socket.socket) -> bool:
         os.close(reading)
         return False
     parent = os.getpid()
-    if orphan := os.fork():
-        os.write(writing, b"%d" % orphan)
+    if os.fork():
         os._exit(0)
+    lead_group(order)  # before the test knows the id, and may signal the group
+    os.write(writing, b"%d" % os.getpid())
     os.close(reading)
     os.close(writing)
     while os.getppid() == parent:
         time.sleep(0.001)
     return True
+
+
+def lead_group(order: dict[str, Any]) -> None:
+    if order["new_session"]:
+        os.setsid()
+    elif order["group"] != -1:
+        os.setpgid(0, order["group"])
+
+
+def take_order(orders: socket.socket) -> tuple[dict[str, Any], list[int], socket.socket | None]:
+    """Returns only in a new process: its order, its streams, and for a deep order the socket of its own template."""
+    while True:
+        with orders:
+            order, streams = serve(orders)
+        if order["network"]:
+            enter_network(order["network"])
+        if not order["is_deep"]:
+            return order, streams, None
+        # Only an ancestor can adopt a process, so each needs a template of its own, which has run nothing yet.
+        here, orders = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        if os.fork():
+            orders.close()
+            return order, streams, here
+        here.close()
+        for stream in streams:
+            os.close(stream)
+
+
+class Replaced(BaseException):
+    """Stands for `os.execve` of another Python. Its argument is the order."""
 
 
 def take_streams(streams: list[int], *, unbuffered: bool) -> None:
@@ -88,6 +120,7 @@ def start_afresh(folder: str, environment: dict[str, str]) -> None:
     importlib.invalidate_caches()
     tempfile.tempdir = None
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.modules["numpy.random"].seed()
     sys.modules["torch"].default_generator.seed()
 
@@ -113,6 +146,8 @@ def loaded_libraries() -> set[str]:
 
 def run(first: str, *rest: str) -> None:
     """Run `-m MODULE`, `-c PROGRAM` or a script, with its arguments."""
+    if "p2pfl" in sys.modules:  # it was imported before the variables of a command were set
+        sys.modules["p2pfl"].adopt_command_defaults()
     main = sys.modules["__main__"] = ModuleType("__main__")
     if first == "-m":
         sys.argv = [first, *rest[1:]]
@@ -144,10 +179,16 @@ if __name__ == "__main__":
     skip_destructors()
     gc.freeze()  # or the first collection of each process would copy all pages
     gc.enable()
-    with socket.socket(fileno=os.dup(0)) as orders:
-        order, streams = serve(orders)
+    order, streams, own_template = take_order(socket.socket(fileno=os.dup(0)))
     take_streams(streams, unbuffered=order["unbuffered"])
-    if order["network"]:
-        enter_network(order["network"])
-    start_afresh(order["folder"], order["environment"])
-    run(*order["arguments"])
+    if own_template is not None:
+        sys.modules["tests.preloaded"].fork_descendants(own_template, order["options"], Replaced)
+    path = sys.path.copy()
+    while order is not None:
+        sys.path[:] = path
+        start_afresh(order["folder"], order["environment"])
+        arguments, order = order["arguments"], None
+        try:
+            run(*arguments)
+        except Replaced as replaced:
+            [order] = replaced.args

@@ -65,7 +65,6 @@ numbers = st.floats(-100, 100, width=16)
 cohorts = st.lists(st.lists(numbers, min_size=3, max_size=3), min_size=7, max_size=10)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMBINATIONS)
 @given(rows=cohorts, far=st.sampled_from([1e4, 1e12, 1e30]))

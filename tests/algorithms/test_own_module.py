@@ -187,7 +187,6 @@ def assert_printed(outcome: p2pfl.Outcome, measured: Mapping[str, float], prefix
     assert printed == pytest.approx(measured, abs=1e-4)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(NAMES, [*OF_EACH_KIND, "fedgc", "fednova", "feddf", "fedbn", "fedem"]))
 def test_the_delivered_models_are_finite_have_learnt_and_have_the_printed_metrics(name: str, tmp_path: Path) -> None:
     problem = PROBLEMS.get(name, ROWS)

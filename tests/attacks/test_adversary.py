@@ -50,7 +50,6 @@ def clean() -> Outcome:
     return simulate(setup({}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "attack",
     [
@@ -65,13 +64,11 @@ def test_two_of_ten_ruin_a_mean(attack, clean: Outcome) -> None:
     assert accuracy(simulate(setup(attack))) < accuracy(clean) - 0.2
 
 
-@pytest.mark.costly
 def test_two_of_ten_ruin_gossip() -> None:
     honest = accuracy(simulate(setup({}, "dpsgd")))
     assert accuracy(simulate(setup({"name": "ipm", "strength": 10.0}, "dpsgd"))) < honest - 0.2
 
 
-@pytest.mark.costly
 def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     outcome = simulate(setup({"name": "backdoor", "target": 7}))
     assert accuracy(outcome) > accuracy(clean) - 0.05
@@ -80,7 +77,6 @@ def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     assert "attack_success" not in innocent.rounds[-1].metrics
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", ["fedrep", "scaffold", "entropysgd", "pushsum"])
 def test_courses_that_train_in_ways_of_their_own_are_attacked_too(course: str) -> None:
     """Algorithms with frozen layers, control variates, single batches, and personal models."""

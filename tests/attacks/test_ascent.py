@@ -36,7 +36,6 @@ def found(noise: dict[str, object], rate: float = 1.0) -> float:
     return auc(ascent.scores[:100], ascent.scores[100:])
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_members_are_pulled_back() -> None:
     assert found({}) > found({}, rate=0.0) + 0.02 > 0.65  # the push reveals more than watching

@@ -54,7 +54,6 @@ def test_a_sum_of_suppressed_updates_and_one_other_is_the_other() -> None:
     torch.testing.assert_close(layer_input(total[0], total[1]), x[0], atol=1e-5, rtol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", MODES)
 def test_two_models_in_one_session_are_refused_by_all_clients(privacy: str) -> None:

@@ -14,7 +14,6 @@ from p2pfl.learn.specs import ModelSpec
 from tests.attacks.victims import example, smooth
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_deep_leakage_finds_example_and_label(seed: int) -> None:
@@ -24,7 +23,6 @@ def test_deep_leakage_finds_example_and_label(seed: int) -> None:
     assert float(chances[0, int(y)]) > 0.999
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_digits_are_seen_in_a_gradient_and_not_in_a_clipped_and_noised_one() -> None:
     digits = load_dataset(DataSpec("digits"))

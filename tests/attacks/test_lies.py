@@ -60,7 +60,6 @@ def away(folder, seat, since, until):
     return {"availability": {"trace": str(folder / "trace.csv")}}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_robust_rule_withstands_a_liar(kind):
     course = KINDS[kind] | {"robust": {"rule": "norm-bound" if kind == "streaming" else "median"}}
@@ -85,7 +84,6 @@ def accuracy_of_ten(kind, *, liars, rule):
     return accuracy(outcome)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["dpsgd", "epidemic", full("streaming")])
 def test_a_fifth_of_the_peers_lie_in_vain(kind):
     reached = accuracy_of_ten if kind == "streaming" else liars.accuracy
@@ -93,14 +91,12 @@ def test_a_fifth_of_the_peers_lie_in_vain(kind):
     assert reached(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_same_liar_ruins_the_mean(kind):
     outcome, _ = run(config(KINDS[kind], attack={"name": "sign-flip", "seats": [0], "lies": LIES}))
     assert accuracy(outcome) < 0.5
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("lie", ["rounds", "endings"])
 @pytest.mark.parametrize("kind", ["dpsgd", "streaming"])
 def test_a_lone_false_round_moves_nobody_without_a_rule(kind, lie):
@@ -109,7 +105,6 @@ def test_a_lone_false_round_moves_nobody_without_a_rule(kind, lie):
     assert len(events[RoundStarted]) >= 4 * 11 and outcome.skipped <= 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rule", ["median", "nearest"])
 def test_a_node_that_returns_gets_its_model_through_the_rule(rule, tmp_path):
     course = {"name": "dpsgd", "rounds": 30, "deadline_seconds": 0.2, "robust": {"rule": rule}}
@@ -134,7 +129,6 @@ def test_one_node_does_not_end_sampled_gossip(name):
     assert len(outcome.rounds) == 12 and accuracy(outcome) > 0.75 and events[UpdateMissing]
 
 
-@pytest.mark.costly
 def test_forged_changes_and_a_false_whole_model_are_refused(tmp_path):
     course = KINDS["streaming"] | {"rounds": 22, "history": 8, "rejoin_seconds": 60}
     outcome, events = run(config(course, attack=HARMLESS | {"lies": ["models"]}, **away(tmp_path, 4, 3, 16)))
@@ -155,7 +149,6 @@ def test_a_run_that_skipped_most_rounds_fails(tmp_path, capsys):
     assert "11 of 12 rounds" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_a_host_that_skipped_most_rounds_on_one_word_fails(tmp_path):
     file, address = tmp_path / "c.toml", f"127.0.0.1:{free_port()}"
@@ -166,7 +159,6 @@ async def test_a_host_that_skipped_most_rounds_on_one_word_fails(tmp_path):
             assert await misled.end() == 1 and "11 of 12 rounds" in misled.stderr
 
 
-@pytest.mark.costly
 def test_a_slow_node_that_skips_most_rounds_is_no_failure():
     outcome, events = run(config(KINDS["streaming"] | {"rounds": 24}, devices={"measured": [64, 64, 64, 64, 8]}))
     assert {event.confirmed for _, _, event in events[RoundsSkipped]} == {True} and not outcome.skipped

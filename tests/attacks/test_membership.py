@@ -38,7 +38,6 @@ def split(scores: Tensor) -> tuple[Tensor, Tensor]:
     return scores[::2], scores[1::2]
 
 
-@pytest.mark.costly
 def test_an_over_fitted_model_knows_its_members() -> None:
     model, params = trained()
     members, others = split(by_loss(model, params, toy().train))

@@ -25,7 +25,6 @@ pytestmark = pytest.mark.slow
 BACKDOOR = {"name": "backdoor", "target": 1}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("trigger", TRIGGERS)
 def test_each_trigger_succeeds_without_a_defence(trigger: str) -> None:
     metrics = last({"trigger": trigger}, {}, seed=1)

@@ -100,7 +100,6 @@ def test_a_host_reads_a_label_with_two_columns_that_differ_in_one_row(
     assert (difference < 0) == labels[patient]
 
 
-@pytest.mark.costly
 def test_a_host_with_many_columns_solves_for_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By least squares. With the required number of rows, the result is hardly better than a guess."""
     rng = np.random.default_rng(2)
@@ -152,7 +151,6 @@ def fitting(factors: Array, totals: Array) -> list[Array]:
     ]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("rows", "columns", "unique"), [(40, 2, True), (20, 1, True), (32, 1, False)])
 def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, columns: int, unique: bool
@@ -206,7 +204,6 @@ def test_a_host_that_hides_how_many_sums_it_asks_for_is_refused(
         simulate(shared(tmp_path / "a.csv", own, theirs, labels))
 
 
-@pytest.mark.costly
 def test_the_guest_solves_for_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has 40 of the patients itself, and so knows the host's values for them."""
     rng = np.random.default_rng(3)

@@ -57,7 +57,6 @@ def test_lenet_is_trained_as_by_the_hand_loop(tmp_path: Path) -> None:
     assert not math.isclose(reordered, report.runs[BASELINE][0].distance, rel_tol=scenario.tolerance)
 
 
-@pytest.mark.costly
 def test_a_device_gets_its_columns(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "present", True)
     there = Report("digits", small("digits"), device="pretend")
@@ -105,7 +104,6 @@ def test_a_report_compares_within_a_repetition() -> None:
     assert flower == "flower: not measured, the package flwr is missing"
 
 
-@pytest.mark.costly
 def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["digits-10", "--subjects", BASELINE, "--compute", "abacus", "--repeat", "1", "--rounds", "1"]
     assert main([*arguments, "--json", str(tmp_path / "measured.json")]) == 0
@@ -114,7 +112,6 @@ def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.Captur
     assert (tmp_path / "measured.json").stat().st_size > 100
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_flood_is_measured_and_an_honest_peer_asks_meanwhile() -> None:
     survived = await flood("bulk", peers=2, seconds=1.5)
@@ -132,7 +129,6 @@ def test_a_flood_over_the_bound_is_told() -> None:
     assert "OVER" in over
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("group", [rules.COORDINATED, rules.GOSSIP], ids=["coordinated", "gossip"])
 def test_courses_whose_costs_are_compared_take_as_many_gradients(group: Mapping[str, object]) -> None:
     worked = {name: simulate(prepare(from_mapping(rules.tables(name, 6, 4, 1)))).train_flops for name in group}
@@ -152,7 +148,6 @@ def test_the_first_round_that_reaches_a_target_is_what_it_took() -> None:
     assert compare.row("x", [2.0, math.inf, 2.5], 5.0) == "| x | 2 | never | 2.5 | 2.5 | 0.50 |"
 
 
-@pytest.mark.costly
 def test_neighbors_are_worth_something() -> None:
     alone, heard = (graphs.accuracy("polblogs", 0.1, seed=1, hops=hops, edges="sums") for hops in (0, 1))
     assert heard > 0.8 > alone  # of a blog alone nothing is known but which it is

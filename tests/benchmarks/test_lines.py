@@ -47,7 +47,6 @@ def test_a_round_is_the_median_without_the_first_and_without_training() -> None:
     assert round_seconds([0, 100, 103, 107, 127]) == 3
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(
     bool(os.geteuid()) or not shutil.which("ip") or not Path("/dev/net/tun").exists(), reason="needs root, ip and TUN"

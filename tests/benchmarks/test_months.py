@@ -56,7 +56,7 @@ def lines_in(folder):
     return {path: len(path.read_bytes().splitlines()) for path in files}
 
 
-@pytest.mark.parametrize("topology", ["star", pytest.param("peers", marks=pytest.mark.costly)])
+@pytest.mark.parametrize("topology", ["star", "peers"])
 def test_nothing_grows_with_the_rounds_and_no_thread_stays(topology, tmp_path, monkeypatch):
     for bound in SMALL:
         monkeypatch.setattr(*bound)
@@ -80,7 +80,6 @@ def test_nothing_grows_with_the_rounds_and_no_thread_stays(topology, tmp_path, m
         assert not thread.is_alive()
 
 
-@pytest.mark.costly
 def test_the_tally_of_a_star_still_counts_the_means_whose_entries_are_gone(tmp_path, monkeypatch):
     monkeypatch.setattr(contributors, "_KEPT", 2)
     monkeypatch.setattr(contributors, "_SLACK", 1)

@@ -12,7 +12,6 @@ USUAL = [("rate", 32), ("inputs", 8)]
 CASES = [(accident, bits) for accident in ACCIDENTS for bits in (32, 8)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("accident", "bits"), [pytest.param(*case, marks=() if case in USUAL else pytest.mark.full) for case in CASES]
 )

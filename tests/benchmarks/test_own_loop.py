@@ -4,7 +4,7 @@ import pytest
 
 from tests.benchmarks import own_loop
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("model", [own_loop.MINE["Net"], own_loop.LeNet])

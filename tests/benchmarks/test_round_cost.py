@@ -9,11 +9,10 @@ import torch
 
 from tests.benchmarks import masked_means, round_cost, topology_cost
 from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
-from tests.examples.forks import GROUP, forking_group_leaders
-from tests.preloaded import NODE
+from tests.examples.forks import GROUP
+from tests.preloaded import NODE, forking
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,7 +21,7 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
         ["--weights", "100000", "--peers", "3", "--rounds", "1", "--programs", "average"]
     )
     load = round_cost.load_of(options)
-    with forking_group_leaders(*GROUP):
+    with forking(*GROUP):
         costs = round_cost.compare(round_cost.programs_of(options), load)
     cost = round_cost.overall(costs["group.average"])
     assert all(map(math.isfinite, astuple(cost)))
@@ -30,24 +29,19 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
     assert "| group.average | " in round_cost.table(costs, load)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
-@pytest.mark.costly
 @pytest.mark.parametrize("program", ["star", "secagg"])
 def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     if program in topology_cost.WITH_FLOWER:
         pytest.importorskip("flwr")
-    with forking_group_leaders(
-        *GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"
-    ):
+    with forking(*GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"):
         figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
     assert all(map(math.isfinite, figures))
     assert 0 < figures.held <= figures.peak + 2**20  # the kernel counts pages for each core, and sums them up late
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 @pytest.mark.timeout(900)
@@ -57,9 +51,7 @@ def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monke
 
     weights = 10_000_000
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    with forking_group_leaders(
-        *GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"
-    ):
+    with forking(*GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"):
         empty = peak(3, 1000)
         models = {sites: (peak(sites, weights) - empty) / (4 * weights) for sites in (3, 4, 12)}
     assert all(3 <= each <= 4 for each in models.values()), models
@@ -89,14 +81,13 @@ def test_steps_change_every_tensor_and_a_missing_mean_is_noticed() -> None:
         steps.check(bits=4)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_masked_means_count_the_bytes_of_each_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     parts = ["--parts", "members", "matrix", "matrix8"]
     options = masked_means.parser().parse_args([*parts, "--scale=0.2", "--members=3", "--repeats=1", "--rounds=1"])
-    with forking_group_leaders():  # without p2pfl, which the peers load from the folder that they measure
+    with forking():  # without p2pfl, which the peers load from the folder that they measure
         found = masked_means.measure({"today": round_cost.ROOT}, options)
     today = found["today"]
     # Each of four peers sends three quarters of the words twice.

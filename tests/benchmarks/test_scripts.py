@@ -26,7 +26,6 @@ else:
 """
 
 
-@pytest.mark.costly
 def test_a_worker_that_nobody_waits_for_is_counted(tmp_path: Path) -> None:
     usage = measure(["-c", UNWAITED_WORKER], tmp_path)
     assert usage.processes == 2

@@ -62,7 +62,6 @@ async def quorum(hub: Running, count: int, since: int) -> int:
     return len(hub.rows)
 
 
-@pytest.mark.costly
 async def test_an_update_that_breaks_off_does_not_count(nodes: Cluster) -> None:
     """F2: the round ends at once without it, and the client is back in a moment."""
     await nodes.whole()
@@ -83,7 +82,6 @@ async def test_a_changed_bit_ends_the_link_and_nothing_else(nodes: Cluster) -> N
     await quorum(nodes.hub, 4, since)
 
 
-@pytest.mark.costly
 async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) -> None:
     """F11, F13 and F10: of one, the hub hears no more; the other does not hear the hub. Rounds go on without them."""
     await nodes.whole()
@@ -100,7 +98,6 @@ async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) ->
     assert resident_bytes(hub.pid) - memory < 20e6
 
 
-@pytest.mark.costly
 async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) -> None:
     """F12: 10 kB/s are 15 s for a model."""
     await nodes.whole()
@@ -112,7 +109,6 @@ async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) 
         since = await quorum(hub, 3, since)
 
 
-@pytest.mark.costly
 async def test_a_network_that_is_merely_bad_changes_nothing(nodes: Cluster) -> None:
     """Latency, jitter and segments of odd sizes."""
     await nodes.whole()
@@ -145,7 +141,6 @@ async def test_without_file_descriptors_rounds_go_on_and_newcomers_wait(nodes: C
             since = await quorum(hub, 3, since)
 
 
-@pytest.mark.costly
 async def test_without_file_descriptors_nothing_spins(nodes: Cluster) -> None:
     """F24: the loop that accepts pauses for a second, and says so in a few lines. Rounds take what they took before."""
     await nodes.whole()
@@ -181,7 +176,6 @@ async def test_who_answers_in_the_place_of_another_is_told_apart(nodes: Cluster)
         proxy.target = there
 
 
-@pytest.mark.costly
 async def test_addresses_that_lead_nowhere_are_named_and_tried_ever_less(nodes: Cluster, tmp_path: Path) -> None:
     """F28: a name that nobody knows, a port where nobody listens."""
     with socket.socket() as closed:  # bound and not listening: nobody else gets the port
@@ -213,7 +207,6 @@ async def test_who_is_killed_is_missed_at_once_and_welcome_again(nodes: Cluster)
         since = await quorum(hub, 3, since)
 
 
-@pytest.mark.costly
 async def test_signals_end_a_node_within_seconds_even_if_nobody_answers(nodes: Cluster) -> None:
     """F30: the first lets it say goodbye, a second one does not wait for that."""
     await nodes.whole()

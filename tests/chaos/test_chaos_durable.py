@@ -77,7 +77,6 @@ async def told(running: Running, words: str) -> None:
     await running.row("event", words, since=len(running.rows))
 
 
-@pytest.mark.costly
 async def test_a_client_that_dies_counts_once(nodes: Cluster) -> None:
     """F1 and F3: one is killed in the middle of an update, another as soon as its update is part of a round."""
     await nodes.whole()
@@ -91,7 +90,6 @@ async def test_a_client_that_dies_counts_once(nodes: Cluster) -> None:
     await rounds_more(nodes, 3)
 
 
-@pytest.mark.costly
 async def test_an_update_or_its_receipt_that_is_lost_counts_once(nodes: Cluster) -> None:
     """F3: one client is heard and does not hear, another hears and is not heard; both are asked again."""
     await nodes.whole()
@@ -125,7 +123,6 @@ def full_disk(running: Running) -> AbstractContextManager[None]:
     return limited(running, resource.RLIMIT_FSIZE, 0)
 
 
-@pytest.mark.costly
 async def test_rounds_go_on_while_the_disk_is_full(nodes: Cluster) -> None:
     """F22: at the hub, then at a client. Everybody is told; the last good state is intact; then all is as before."""
     await nodes.whole()
@@ -143,7 +140,6 @@ async def test_rounds_go_on_while_the_disk_is_full(nodes: Cluster) -> None:
     await rounds_more(nodes, 3)
 
 
-@pytest.mark.costly
 async def test_what_is_damaged_is_passed_over(nodes: Cluster) -> None:
     """F23: one bit of the last state, half of what a client has kept, and the tables."""
     await nodes.whole()

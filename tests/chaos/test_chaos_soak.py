@@ -17,7 +17,6 @@ from tests.end_to_end.process import launch
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=60)
@@ -26,7 +25,6 @@ async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     assert problems(ordeal, outcome, await asyncio.to_thread(undisturbed, ordeal.course, ordeal.rounds)) == []
 
 
-@pytest.mark.costly
 async def test_stops_and_cuts_change_no_model(tmp_path: Path) -> None:
     plan = [("client-1", endurance.Fault("stop", 0.5)), ("hub", endurance.Fault("cut", 0.5))]
     found = await endurance.endure(tmp_path, plan, 3, 1.0, launch)
@@ -49,7 +47,6 @@ family = "full"
 """
 
 
-@pytest.mark.costly
 async def test_who_was_killed_plays_to_the_end_although_the_others_are_through(tmp_path: Path) -> None:
     async with cluster(tmp_path, STRAGGLER) as nodes:
         await (await nodes.start_hub()).row("node")

@@ -252,7 +252,6 @@ async def check(federation: Federation, fault: Fault) -> None:
     assert lost <= fault.promised_wait(round_seconds) + RETRY_SECONDS + round_seconds
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("subject", "fault"), cases(is_in_ci))
 async def test_all_end_with_one_model_after_the_promised_wait(federation_of, subject, fault):
     federation = federation_of(subject, fault.rounds)
@@ -260,7 +259,6 @@ async def test_all_end_with_one_model_after_the_promised_wait(federation_of, sub
     assert federation.ends[fault.rounds].contributors == len(federation.alive)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("subject", "fault"), cases(lambda subject, _: subject in (GROUP, COURSE)))
 async def test_without_consent_all_wait_and_end_as_if_uninterrupted(federation_of, subject, fault):
     rounds = CALM_ROUNDS + 3
@@ -306,7 +304,6 @@ MOMENTS = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("subject", "settings", "fault"), MOMENTS.values(), ids=MOMENTS)
 async def test_a_death_costs_a_course_no_more_at_other_moments(federation_of, subject, settings, fault):
     await check(federation_of(subject, fault.rounds, **settings), fault)

@@ -36,21 +36,18 @@ def sums_of(name, setting, monkeypatch, *, is_founded=False, **more):
 
 @both
 @scripts
-@pytest.mark.costly(but=["is_honest-group", "is_honest-course"])
 def test_no_leader_gets_a_sum_without_a_founder(name, setting, monkeypatch):
     assert all(len(members) == 4 for members in sums_of(name, setting, monkeypatch, is_founded=True))
 
 
 @both
 @scripts
-@pytest.mark.costly(but=["makes_short_lists-group"])
 def test_a_leader_that_chooses_the_founders_isolates_no_site(name, setting, monkeypatch):
     sums = [{"leader", *members} for members in sums_of(name, setting, monkeypatch)]
     assert not shown_sites(sums, consented=["leader"])
 
 
 @scripts
-@pytest.mark.costly(but=["makes_short_lists"])
 def test_with_all_sites_the_leader_cannot_choose_the_founders(name, monkeypatch):
     policy = Policy(require="all-sites", unequal_sums=True)  # a mock leader does not send the other members' weight
     assert all(len(members) == 4 for members in sums_of(name, "group", monkeypatch, policy=policy))

@@ -55,7 +55,6 @@ async def sum_with_a_death(victim, fatal, *, silently=False):
     return tags
 
 
-@pytest.mark.costly(but=["whole-False-1"])
 @pytest.mark.parametrize("victim", [0, 1, full(2), full(3)])
 @pytest.mark.parametrize("silently", [False, full(True)])
 def test_no_sum_is_lost_whenever_one_of_four_hosts_dies(victim, silently, is_sliced):

@@ -25,7 +25,6 @@ WITHOUT = {
 }  # fmt: skip
 
 
-@pytest.mark.costly(but=["group-3"])
 @pytest.mark.parametrize("hosts", [*range(3, 9), *map(full, range(9, 13))])
 @pytest.mark.parametrize("setting", STEPS)
 async def test_no_sessions_and_restarts_break_the_promise(setting, hosts):

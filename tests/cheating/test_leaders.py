@@ -240,7 +240,6 @@ def cases():
         yield case if case[1:] == (5, "whole") or case in small else full(*case)
 
 
-@pytest.mark.costly(but=["is_honest-group-3-sliced"])
 @pytest.mark.parametrize(("setting", "size", "is_sliced"), list(cases()), indirect=["is_sliced"])
 @pytest.mark.parametrize("leader", LEADERS)
 def test_a_leader_reads_no_member_and_no_value_twice(leader, setting, size, is_sliced, monkeypatch):

@@ -65,7 +65,6 @@ async def lead_at_random(rng, leader):
     await leader.add(leader.honest)
 
 
-@pytest.mark.costly(but=["whole-0"])
 @pytest.mark.parametrize("seed", sweep(range(max(SEEDS, 8)), usual=range(8)))
 def test_a_random_leader_reads_no_member_and_no_value_twice(seed, is_sliced, monkeypatch):
     rng = random.Random(f"{seed} {is_sliced}")

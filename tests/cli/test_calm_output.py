@@ -35,7 +35,6 @@ def starts(lines: list[str]) -> list[str]:
     return [line.split()[0] for line in lines]
 
 
-@pytest.mark.costly
 def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed(capsys, "simulate", "digits", "--course.rounds", "3", "--runs", "my runs", "--run", "a")
     assert starts(lines[:5]) == ["fedavg", "round", "round", "round", "the"]
@@ -48,7 +47,6 @@ def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str])
     assert all(line in Path("my runs/a/log.txt").read_text() for line in details)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("options", [[], ["-v"]])
 def test_on_a_terminal_a_bar_replaces_the_lines(
     options: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -76,7 +74,6 @@ def test_a_printed_command_works_without_p2pfl_on_the_path(monkeypatch: pytest.M
     assert subprocess.run(words, capture_output=True, check=True).stdout.startswith(b"p2pfl ")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course = ["--course", "digits", "--topology.n", "2", "--course.rounds", "3", "--listen", ":0"]

@@ -166,7 +166,6 @@ async def address(host: TrainerNode) -> str:
     return host.node.addresses[0]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("library", ["numpy", full("jax")])
 async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(library: str, tmp_path: Path) -> None:
@@ -208,7 +207,6 @@ async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(libr
     assert "client_accuracy" in expected
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_who_is_killed_goes_on_by_the_same_command_and_nothing_counts_twice(tmp_path: Path) -> None:
     """Killed when its first update has been sent, in the middle of its second training, when the course is over, and

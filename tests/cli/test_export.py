@@ -99,7 +99,6 @@ def classifier(new: pd.DataFrame) -> Path:
     return run
 
 
-@pytest.mark.costly
 def test_classes_are_those_of_predict(classifier: Path, new: pd.DataFrame) -> None:
     found = predicted(classifier)
     expected = found.filter(like="probability").to_numpy()
@@ -133,7 +132,6 @@ def test_the_module_of_a_run_takes_data_frames(classifier: Path, new: pd.DataFra
         module(new.drop(columns="town"))
 
 
-@pytest.mark.costly
 def test_numbers_are_those_of_predict(new: pd.DataFrame) -> None:
     data = 'source = "houses.csv", label = "price", drop = ["size"], task = "regression", missing = "drop"'
     run = trained("price", data)
@@ -148,7 +146,6 @@ def test_numbers_are_those_of_predict(new: pd.DataFrame) -> None:
         module(new)
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("new")
 def test_without_the_extra_only_the_program_is_written(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -181,7 +178,6 @@ def test_a_model_that_branches_on_its_inputs_is_refused(capsys: pytest.CaptureFi
     assert "model.name" in line and not (run / "export").exists()
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("new")
 @pytest.mark.preloaded
 def test_a_convolutional_model_runs_without_p2pfl() -> None:
@@ -198,7 +194,6 @@ def test_a_convolutional_model_runs_without_p2pfl() -> None:
     np.testing.assert_allclose(found, expected.expand(2, -1), rtol=0, atol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("new")
 def test_ratings_are_exported_for_any_number_of_rows() -> None:
     Path("r.csv").write_text("user,item,rating\n" + "".join(f"{at % 5},{at % 7},{at % 3}\n" for at in range(35)))

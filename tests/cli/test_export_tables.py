@@ -98,7 +98,6 @@ def assert_onnx_predicts(frame: pd.DataFrame, said: pd.DataFrame) -> None:
     assert by_manual("onnxruntime", frame[:0])["outputs"][-1].shape == (0, expected.shape[1])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", COURSES)
 def test_onnx_predicts_the_same_from_raw_cells(name: str) -> None:
     train(name, dropped=("admitted",) * (name == "network"))
@@ -106,7 +105,6 @@ def test_onnx_predicts_the_same_from_raw_cells(name: str) -> None:
     assert_onnx_predicts(*new_rows())
 
 
-@pytest.mark.costly
 def test_trees_with_noise_are_exported_too() -> None:
     public = {"flag": ["TRUE", "FALSE"], "code": ["1", "2"], "town": ["Zürich", "St. Gallen (SG)"]}
     data = {"categories": public, "labels": ["p", "q"], "calendar": []}
@@ -116,7 +114,6 @@ def test_trees_with_noise_are_exported_too() -> None:
     assert_onnx_predicts(*new_rows())
 
 
-@pytest.mark.costly
 def test_the_program_takes_a_date_that_only_gives_its_weekday_and_season() -> None:
     train("network", dropped=("admitted", "seen", "flag", "code", "town"), data={"missing": "fill"})
     assert main(["export", "runs/mine", "--format", "torch"]) == 0
@@ -129,7 +126,6 @@ def test_the_program_takes_a_date_that_only_gives_its_weekday_and_season() -> No
     np.testing.assert_allclose(found, said.select_dtypes("number"), atol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["boost", "boost of numbers", "forest of three"])
 def test_xgboost_predicts_the_same_from_the_terms(name: str) -> None:
     train(name, dropped=("admitted", "seen"))
@@ -141,7 +137,6 @@ def test_xgboost_predicts_the_same_from_the_terms(name: str) -> None:
     assert sum(map(str.isdigit, score.partition("E")[0])) <= 9  # XGBoost 2.1 and 3.0 take 0.5 for more
 
 
-@pytest.mark.costly
 def test_notes_name_the_columns_that_xgboost_rounds_and_a_missing_runtime(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -153,7 +148,6 @@ def test_notes_name_the_columns_that_xgboost_rounds_and_a_missing_runtime(
     assert "'admitted'" in rounded and "'age'" not in rounded and "pip install xgboost" in untried
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "file", "broken"),
     [
@@ -178,7 +172,6 @@ def test_an_export_that_predicts_something_else_writes_nothing(
     assert not Path("runs/mine/export").exists()
 
 
-@pytest.mark.costly
 def test_several_labels_give_their_probabilities() -> None:
     x = np.random.default_rng(0).normal(size=(300, 6)).astype(np.float32)
     np.savez("rows.npz", x=x, y=(x[:, :3] > 0.8).astype(np.float32))

@@ -53,7 +53,6 @@ def own(folder: Path, role: str = "Gullible") -> str:
     return str(path)
 
 
-@pytest.mark.costly
 def test_a_sound_course_passes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["fuzz", "fedavg", "--seeds", "3", "--topologies", "star:4"]) == 0
     said = capsys.readouterr().out
@@ -62,14 +61,12 @@ def test_a_sound_course_passes(capsys: pytest.CaptureFixture[str]) -> None:
     assert "3 of 3 runs, of which 0 failed" in said
 
 
-@pytest.mark.costly
 def test_what_is_added_up_in_secret_is_traced_all_the_same(capsys: pytest.CaptureFixture[str]) -> None:
     """With the file's own settings traces would be rounded away."""
     assert main(["fuzz", str(Path(__file__).parents[2] / "examples" / "additive.toml"), "--seeds", "3"]) == 0
     assert "3 of 3 runs, of which 0 failed" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_a_course_file_is_tried_on_its_own_topology(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "course.toml"
     path.write_text('[course]\nname = "dpsgd"\nrounds = 1\n[topology]\nfamily = "ring"\nn = 3\n')
@@ -77,7 +74,6 @@ def test_a_course_file_is_tried_on_its_own_topology(tmp_path: Path, capsys: pyte
     assert "dpsgd on <Topology ring: 3 seats" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_of_a_large_course_a_small_one_is_tried(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "course.toml"
     path.write_text('[course]\nname = "fedavg"\nrounds = 1\n[topology]\nn = 1000001\n')
@@ -85,7 +81,6 @@ def test_of_a_large_course_a_small_one_is_tried(tmp_path: Path, capsys: pytest.C
     assert "fedavg on <Topology star: 32 seats" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_a_bug_in_a_users_own_course_is_found_and_comes_again_under_its_seed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,7 +106,6 @@ def test_a_bug_in_a_users_own_course_is_found_and_comes_again_under_its_seed(
     assert main(["fuzz", own(tmp_path, "Server"), "--topologies", "star:3", "--faults", "crash"]) == 0
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("preloaded_workers")
 def test_side_by_side_the_same_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     said = []
@@ -132,7 +126,6 @@ def test_side_by_side_the_same_is_found(tmp_path: Path, capsys: pytest.CaptureFi
     assert said[0] == said[1]
 
 
-@pytest.mark.costly
 def test_time_that_is_up_ends_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["fuzz", "fedavg", "--seeds", "100", "--seconds", "0.0001", "--topologies", "star:3"]) == 0
     runs = int(capsys.readouterr().out.splitlines()[-1].split()[0])

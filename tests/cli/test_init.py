@@ -80,7 +80,6 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     assert 'note: course.privacy = "plain"' in capsys.readouterr().out
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("digits-more3-fedavg-secagg+consistency")
 @pytest.mark.parametrize(
     ("more", "name", "privacy"),
@@ -224,7 +223,6 @@ def test_a_name_of_a_column_cannot_leave_its_comment(here: Path) -> None:
     assert load_config("course.toml").data.drop == ("x\nrounds = 1_id",)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("algorithm", ["dpsgd", "scaffold", "fedbuff", "ditto", "fedopt"])
 def test_settings_that_an_algorithm_refuses_are_left_out(here: Path, algorithm: str) -> None:
     messy(here / "t.csv")
@@ -238,7 +236,6 @@ def test_row_numbers_without_a_name_and_short_ids_are_dropped(here: Path) -> Non
     assert prepare(load_config("course.toml")).dataset.features == ("a",)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("algorithm", ["fedavg", "dpsgd"])
 def test_an_endless_course_runs_with_the_printed_command(
     algorithm: str, here: Path, capsys: pytest.CaptureFixture[str]
@@ -260,7 +257,6 @@ def test_an_open_course_gets_what_suits_it(algorithm: str, has_server: bool, her
     assert "course.endless" in text and ("# managers = " in text) is not has_server
 
 
-@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 def test_epsilon_writes_a_private_course_that_learns(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     heart = Path(__file__).parents[1] / "published" / "heart.csv"
@@ -369,7 +365,6 @@ def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pyte
         assert "--epsilon" in note
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("algorithm", "more", "mode"),
     [
@@ -405,7 +400,6 @@ def test_epsilon_lists_no_rare_text_as_missing(here: Path) -> None:
     )
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("every", "epsilon", "warns"), [(20, "0.3", True), (20, "3", False), (2, "0.3", False)])
 def test_a_rare_class_drowns_in_less_noise(every: int, epsilon: str, warns: bool, here: Path, capsys) -> None:
     rows = (",".join(str(n % (11 + k)) for k in range(15)) + f",{n % every == 0}\n" for n in range(1500))
@@ -423,7 +417,6 @@ def test_noisy_statistics_count_flags_and_warn_of_too_few_rows(rows: int, warned
     assert (data.categories, [*data.ranges]) == ({"ill": ("0", "1")}, ["age"])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", [0, full(1), full(2)])
 def test_the_network_is_as_good_as_a_linear_model_on_a_small_table(seed: int, here: Path) -> None:
     frame = load_diabetes(as_frame=True, scaled=False).frame.sample(frac=1, random_state=seed)
@@ -444,7 +437,6 @@ def test_an_open_course_among_peers_begins_with_the_nodes_that_were_asked_for(he
     assert load_config("course.toml").topology.least == 5
 
 
-@pytest.mark.costly
 def test_peers_do_not_learn_a_small_table_by_heart(here):
     x, progress = load_diabetes(as_frame=True, return_X_y=True)
     x, y, files = x / x.std(), (progress > 140).astype(int), ["a.csv", "b.csv", "c.csv"]
@@ -477,7 +469,6 @@ def test_the_advice_lists_every_host_and_the_code_that_it_must_allow(here: Path,
     assert node.count(":7700") == 6 and "--code ./mine.py:net" in node
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("more", "settings"),

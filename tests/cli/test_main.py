@@ -174,7 +174,6 @@ def test_an_interrupt_while_torch_is_loaded_is_not_swallowed(monkeypatch: pytest
 RUN = [sys.executable, "-c", "from p2pfl.cli.main import run; run()", "simulate", DIGITS]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("options", [full(["--json", "--course.rounds", "2"]), ["--help"]], ids=["json", "help"])
 def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), *options]
@@ -186,7 +185,6 @@ def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[st
     assert done.stderr == ""
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("options", [["--json"], full([])], ids=["json", "text"])
 @pytest.mark.preloaded
 def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, options: list[str]) -> None:
@@ -222,7 +220,6 @@ def loaded_by(command: str) -> list[str]:
     return subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("command", "unneeded"),
     [
@@ -246,7 +243,6 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
     assert set(unneeded).intersection(loaded_by(command)) == set()
 
 
-@pytest.mark.costly
 def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
     program = """
 import contextlib, sys
@@ -264,7 +260,6 @@ assert "torch" not in sys.modules
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.costly
 def test_a_method_on_tables_is_written_and_simulated_without_torch(tmp_path: Path) -> None:
     program = """
 import sys
@@ -277,7 +272,6 @@ for line in ("sample a.csv --seed 1", "init --data a.csv --algorithm glm", "simu
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.costly
 def test_a_plain_simulation_loads_nothing_that_only_other_courses_need(tmp_path: Path) -> None:
     program = """
 import sys

@@ -162,7 +162,6 @@ async def refusal(command: str, *options: str) -> str:
     return running.stderr.strip().splitlines()[-1]
 
 
-@pytest.mark.costly(but=["a value out of range"])
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", ["a value out of range", "a cell that is no number", "a loss for two classes"])
 async def test_processes_say_the_same(name: str, tmp_path: Path) -> None:
@@ -181,7 +180,6 @@ UNLIKE = {
 """What one of several hosts has, while the others have `table()`."""
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("count", [2, full(len(UNLIKE))])
 async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(count: int, tmp_path: Path) -> None:
@@ -203,7 +201,6 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(cou
             assert simulated.replace("seat 2", "this host").replace("seat 0", "the hub") == on_a_host
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_server_that_comes_back_with_other_settings_takes_its_clients_along(tmp_path: Path) -> None:
     course, data = Mistake("", topology="n = 2").write(tmp_path), tmp_path / "data.csv"

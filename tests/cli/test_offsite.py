@@ -71,7 +71,6 @@ def test_the_middle_layers_are_distinct_and_evenly_spaced():
             assert 1 <= min(gaps) >= max(gaps) - 1
 
 
-@pytest.mark.costly
 def test_the_trained_ends_go_back_into_the_whole_model_and_nothing_else_changes(here, capsys):
     whole = saved(here / "whole").state_dict()
     assert main(["emulator", "whole", "--ends", "1", "--to", "part"]) == 0

@@ -34,7 +34,6 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "runs/r"
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_characters_that_the_output_lacks_are_escaped_as_in_json(run: str, encoding: str) -> None:
@@ -43,7 +42,6 @@ def test_characters_that_the_output_lacks_are_escaped_as_in_json(run: str, encod
     assert "größe " * (encoding == "cp1252") + json.dumps(NAME[6 * (encoding == "cp1252") :])[1:-1] in said
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_without_posix_runs_are_read_and_other_commands_are_refused(run: str) -> None:
     reading = [f"predict {run} t.csv", f"evaluate {run}", f"export {run}", f"report {run}", f"status {run}", "runs"]

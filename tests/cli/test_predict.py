@@ -245,7 +245,6 @@ def test_new_scans_are_read_as_in_the_run(place: Path, predict: Predict, capsys:
     assert "data.person" not in "".join(capsys.readouterr())
 
 
-@pytest.mark.costly
 def test_parties_predict_together_from_the_folder_of_a_simulation(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -271,7 +270,6 @@ def test_a_run_loads_as_a_module(place: Path) -> None:
     assert model(x).softmax(1)[0, 0].item() == pytest.approx(by_hand(place / "runs" / "mine", row), abs=1e-5)
 
 
-@pytest.mark.costly
 def test_each_node_of_a_simulation_keeps_its_own_model(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -290,7 +288,6 @@ def test_each_node_of_a_simulation_keeps_its_own_model(
     assert not (place / "runs" / "mine" / "seats.safetensors").exists(), "all nodes have the same model"
 
 
-@pytest.mark.costly
 def test_ratings_come_from_the_client_of_each_user(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -309,7 +306,6 @@ def test_ratings_come_from_the_client_of_each_user(
     assert evaluated(capsys, "films")["loss"] == pytest.approx(last["client_loss"], rel=1e-5)
 
 
-@pytest.mark.costly
 def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     model = save_language_model(place / "llama")

@@ -29,7 +29,6 @@ def predicted(capsys: pytest.CaptureFixture[str], cells: list[str], *more: str) 
     return [row["probability True"] for row in csv.DictReader(io.StringIO(capsys.readouterr().out), delimiter=";")]
 
 
-@pytest.mark.costly
 def test_new_dates_may_have_another_spelling(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "course.toml", "--run", "a"]) == 0
     expected = predicted(capsys, [str(day) for day in DAYS])
@@ -43,7 +42,6 @@ def test_new_dates_may_have_another_spelling(capsys: pytest.CaptureFixture[str])
         assert named in capsys.readouterr().err
 
 
-@pytest.mark.costly
 def test_a_site_with_numbers_in_place_of_dates_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     for seat in range(3):
         Path(f"{seat}.csv").write_text(Path("a.csv").read_text())

@@ -76,7 +76,6 @@ def predicted(rows: Rows, spelling: str, dates: str | None = None) -> PredictedR
     return open_model(RUN, dates=dates).predict(written(rows, spelling))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("columns", ["", DERIVED], ids=["read", "derived"])
 @pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
@@ -89,7 +88,6 @@ def test_a_few_rows_are_predicted_as_within_the_whole_file(course: str, columns:
         assert predicted([rows[row] for row in few], spelling).numbers() == pytest.approx(whole[few], rel=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
 def test_evaluate_and_data_frames_read_rows_in_the_same_way(course: str) -> None:
     rows = train(course, "german")
@@ -115,7 +113,6 @@ def test_another_unit_is_refused_and_a_lost_percent_sign_gets_a_note() -> None:
     assert any("'dose'" in note and "'%'" in note for note in predicted([("USD 5", "0.05", *rest)], "american").notes)
 
 
-@pytest.mark.costly
 def test_an_ambiguous_cell_is_refused_if_the_simulated_sites_differ() -> None:
     for seat in (1, 2):
         written(spelt("plain"), "plain", f"{seat}.csv")
@@ -125,7 +122,6 @@ def test_an_ambiguous_cell_is_refused_if_the_simulated_sites_differ() -> None:
         predicted(rows[:1], "german")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
 def test_the_output_is_spelt_like_the_input_and_a_header_needs_rows(
     course: str, capsys: pytest.CaptureFixture[str]
@@ -163,7 +159,6 @@ def test_the_cells_decide_the_decimal_mark_before_the_separator_does(text: str, 
     assert cells.separator + cells.decimal == marks
 
 
-@pytest.mark.costly
 def test_predicted_ratings_are_spelt_like_their_pairs_and_need_rows(capsys: pytest.CaptureFixture[str]) -> None:
     Path("0.csv").write_text("user,item,rating\n" + "".join(f"u{i % 30},i{i % 17},{i % 5}\n" for i in range(500)))
     data = 'data = {source = "0.csv", task = "regression"}'

@@ -111,7 +111,6 @@ async def test_a_client_that_knows_only_a_relay_trains_with_its_hub(tmp_path: Pa
     assert np.array_equal(ours, theirs) and (ours > 0.5).all()
 
 
-@pytest.mark.costly
 async def test_members_meet_again_when_their_relay_has_restarted() -> None:
     first = await relay().start()
     async with author(*first.addresses) as (hub, invitation), host("site", **accept(invitation))[1].up() as site:
@@ -223,7 +222,6 @@ def test_mistakes_are_named(line: str, field: str, capsys: pytest.CaptureFixture
     assert field in capsys.readouterr().err
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_command_needs_no_torch_and_ends_cleanly(number: int) -> None:
     program = "import sys; sys.modules['torch'] = None; from p2pfl.cli.main import run; run()"

@@ -149,7 +149,6 @@ async def with_manager(network):
     return hub, a, b, invitations[1:]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_removal_holds_in_a_later_run_without_its_manager(network, tmp_path):
     hub, _, _, (for_b, for_c) = await with_manager(network)
@@ -171,7 +170,6 @@ async def test_a_removal_holds_in_a_later_run_without_its_manager(network, tmp_p
     await (await network.start("c", for_c, peers=b.addresses)).linked()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("undo", [False, True])
 async def test_the_author_confirms_or_ends_a_removal_that_it_has_missed(network, tmp_path, undo):
@@ -191,7 +189,6 @@ async def test_the_author_confirms_or_ends_a_removal_that_it_has_missed(network,
     assert b.peer(site).removed == hub.peer(site).removed == (not undo)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_removals_and_their_ends_outlast_a_renewal_of_the_authors_key(network, tmp_path):
     _, a, _, _ = await with_manager(network)
@@ -208,7 +205,6 @@ async def test_removals_and_their_ends_outlast_a_renewal_of_the_authors_key(netw
     assert set(hub.guard.entries.barred) == {a.id, Identity.load(tmp_path / "c/.p2pfl/identity.key").peer_id}
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_the_allow_file_of_the_hub_removes_and_readmits_for_all(network, tmp_path):
     ids = [Identity.load_or_create(tmp_path / name / ".p2pfl/identity.key").peer_id for name in ("stays", "goes")]

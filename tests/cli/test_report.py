@@ -124,7 +124,6 @@ def test_what_is_too_wide_goes_down_instead_of_across(
     assert shown(capsys)[:3] == [["run", "a", "b"], ["course", "dpsgd", "dpsgd"], ["best", "0.7500", "0.8750"]]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_commands_on_the_page_about_simulation_compare_two_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -36,7 +36,6 @@ def package(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 def test_each_command_runs_a_module(capfd):
     own = ["--", "-m", "x"]

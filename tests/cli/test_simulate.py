@@ -29,7 +29,6 @@ def run(tmp_path: Path, name: str, *more: str, course: str = "digits.toml") -> d
     return report
 
 
-@pytest.mark.costly
 def test_the_same_file_gives_the_same_bytes_and_the_same_trace(tmp_path: Path) -> None:
     first, second = run(tmp_path, "first"), run(tmp_path, "second")
     for figure in ("model_hash", "trace", "bytes", "virtual_seconds", "metrics"):
@@ -39,7 +38,6 @@ def test_the_same_file_gives_the_same_bytes_and_the_same_trace(tmp_path: Path) -
     assert other["trace"] != first["trace"]
 
 
-@pytest.mark.costly
 def test_time_and_place_of_computing_do_not_change_the_model(tmp_path: Path) -> None:
     usual = run(tmp_path, "usual")
     slow = run(tmp_path, "slow", "--network.latency-ms", "500", "--network.jitter", "1", "--devices.spread", "2")
@@ -48,7 +46,6 @@ def test_time_and_place_of_computing_do_not_change_the_model(tmp_path: Path) -> 
     assert slow["virtual_seconds"] != usual["virtual_seconds"]
 
 
-@pytest.mark.costly
 def test_json_tells_every_round_and_ends_with_the_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = run(tmp_path, "told", "--json")
     rows = [orjson.loads(line) for line in capsys.readouterr().out.splitlines()]
@@ -56,7 +53,6 @@ def test_json_tells_every_round_and_ends_with_the_report(tmp_path: Path, capsys:
     assert rows[-1]["model_hash"] == report["model_hash"]
 
 
-@pytest.mark.costly
 def test_built_in_metrics_reach_a_tracker(tmp_path: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     report = run(
@@ -83,7 +79,6 @@ def test_the_report_tells_what_privacy_has_cost(tmp_path: Path, capsys: pytest.C
     assert "privacy cdp: epsilon" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_a_private_run_is_not_gone_on_with(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Its ledgers were in memory: what was spent would be forgotten."""
     private = ["--course.weights", "equal", "--privacy.mode", "cdp", "--privacy.noise-multiplier", "2"]
@@ -100,7 +95,6 @@ def test_a_resolved_course_can_be_run_again(tmp_path: Path) -> None:
     assert orjson.loads((tmp_path / "again" / "report.json").read_bytes())["model_hash"] == first["model_hash"]
 
 
-@pytest.mark.costly
 def test_gossip_reports_means_over_all_nodes(tmp_path: Path) -> None:
     report = run(tmp_path, "gossip", "--topology.n", "4", "--topology.family", "ring", course="gossip.toml")
     rows = [orjson.loads(line) for line in (tmp_path / "gossip" / "metrics.jsonl").read_text().splitlines()]
@@ -114,7 +108,6 @@ def test_an_unknown_compute_is_a_mistake_with_its_mend(tmp_path: Path, capsys: p
     assert "auto, cohort, inline, processes, ray, threads" in capsys.readouterr().err
 
 
-@pytest.mark.costly
 def test_the_time_to_each_accuracy_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ("--course.rounds", "4", "--course.target-accuracy", "0.83", "-v")
     report = run(tmp_path, "text", *options)
@@ -166,7 +159,6 @@ def test_an_interrupted_run_names_its_last_checkpoint_if_there_is_one(
     assert (f"p2pfl simulate {tmp_path / 'a'} --resume" in said) is saved
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -191,7 +183,6 @@ def written(folder: Path, name: str, text: str) -> str:
     return str(path)
 
 
-@pytest.mark.costly
 def test_a_client_that_fails_in_every_round_is_no_success(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = """
 broken = []
@@ -234,7 +225,6 @@ def loss(found, y):
     assert set(metrics) == {"loss", "train_loss"}
 
 
-@pytest.mark.costly
 def test_a_finished_run_is_never_overwritten(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     again = ["simulate", "digits", "--runs", str(tmp_path), "--run", "mine", "--course.rounds", "1", "--seed"]
     assert main([*again, "1"]) == 0

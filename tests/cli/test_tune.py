@@ -46,7 +46,6 @@ def test_the_best_trial_is_the_run_of_its_course_file(tmp_path: Path, capsys: py
     assert trial["metrics"] == again["metrics"] == best["metrics"]
 
 
-@pytest.mark.costly
 def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fork would wait forever for the threads of polars."""
     monkeypatch.chdir(tmp_path)
@@ -56,7 +55,6 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
     assert [(trial["round"], trial["failure"]) for trial in trials] == [(3, "")] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded
 @pytest.mark.usefixtures("preloaded_workers")
 def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> None:

@@ -29,7 +29,6 @@ def columns(file: Path | str) -> dict[str, list[str]]:
         return {name: cells for name, *cells in zip(*csv.reader(lines), strict=True)}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("label", "course", "form"),
     [
@@ -85,7 +84,6 @@ def test_the_commands_agree_with_the_training(
     np.testing.assert_allclose(exported, predicted, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.costly
 def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They would tell a value that is far from the rest."""
     monkeypatch.chdir(tmp_path)

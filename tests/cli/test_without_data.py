@@ -126,7 +126,6 @@ def printed(capsys: Capture, *arguments: str) -> str:
     return capsys.readouterr().out
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", RUNS)
 def test_the_model_gives_the_same_without_its_data(case: str, capsys: Capture) -> None:
     make, options, code = RUNS[case]
@@ -151,7 +150,6 @@ def test_the_model_gives_the_same_without_its_data(case: str, capsys: Capture) -
         assert results(moved) == before
 
 
-@pytest.mark.costly
 def test_hidden_means_are_not_stored_and_only_an_empty_cell_needs_them(capsys: Capture) -> None:
     new, run = tables(), str(simulate(f"{TABLE} {NOISY}"))
     assert not orjson.loads(Path(run, INPUTS).read_bytes())["whole"]["means"]

@@ -38,7 +38,6 @@ def on_device(compute: Compute) -> Compute:
     return Accelerated(compute, Accelerator(DEVICE))
 
 
-@pytest.mark.costly
 @check_compute
 @pytest.mark.parametrize("make", COMPUTES.values(), ids=COMPUTES)
 async def test_conformance(check: Any, make: Any) -> None:
@@ -111,7 +110,6 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", CASES)
 async def test_the_result_is_that_of_the_cpu(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, train = CASES[case]
@@ -169,7 +167,6 @@ def greedy(name: str, most: int) -> tuple[Model, Dataset]:
     return Model.of(Greedy(made.copy().module, most), nn.functional.cross_entropy, *batch), dataset
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["mlp", "transformer"])
 async def test_a_batch_that_does_not_fit_is_divided(name: str, caplog: pytest.LogCaptureFixture) -> None:
     made, dataset = greedy(name, 2)
@@ -280,7 +277,6 @@ async def waits_for(compute: Compute, jobs: list[Any]) -> int:
     return BACKEND.waits - before
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", CASES)
 async def test_no_step_waits_for_the_device(case: str) -> None:
     name, train = CASES[case]
@@ -297,7 +293,6 @@ async def test_no_batch_of_an_evaluation_waits_for_the_device() -> None:
     assert 0 < short == long
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("tier", ["cohort", "functional"])
 @pytest.mark.parametrize("known", [True, False], ids=["estimated", "found out"])
 async def test_cohorts_fit_into_memory_and_come_back_while_the_next_trains(

@@ -86,7 +86,6 @@ pytestmark = [
 @pytest.mark.xdist_group("ray")  # one worker starts the cluster
 @pytest.mark.usefixtures("cluster")
 class TestOnTwoWorkers:
-    @pytest.mark.costly
     @check_compute
     async def test_conformance(self, check, on_running_actors):
         ends_actors = check in (can_be_cancelled, closes)
@@ -124,7 +123,6 @@ class TestOnTwoWorkers:
         assert sent.count("ndarray") == 3
         await compute.close()
 
-    @pytest.mark.costly
     async def test_the_jobs_of_a_worker_that_dies_run_again(self, tmp_path):
         compute, jobs = Ray(workers=2), deadly_jobs(6, 3, tmp_path / "died")
         found = await compute.run_all(jobs)
@@ -161,7 +159,6 @@ class TestOnTwoWorkers:
         assert await compute.run(Call(os.getpid)) == os.getpid()
         await compute.close()
 
-    @pytest.mark.costly
     def test_repr(self):
         assert repr(Ray(workers=2)) == "<Ray 2>"
 

@@ -67,7 +67,6 @@ TRAININGS: dict[str, tuple[str, int, dict[str, Any], tuple[str, ...]]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", TRAININGS)
 def test_a_course_peaks_within_half_a_model_of_a_plain_loop(case: str) -> None:
     loop, vectors, train, names = TRAININGS[case]
@@ -125,7 +124,6 @@ def hooked() -> nn.Module:
 WAYS: dict[str, Callable[[], nn.Module]] = {"ghost": partial(layers, 384, 1), "func": Scaled, "single": hooked}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("way", WAYS)
 def test_a_step_of_dp_sgd_waits_at_most_three_times_and_equals_that_of_the_cpu(way: str) -> None:
     data = replace(DATA, x=DATA.x.clone())
@@ -149,7 +147,6 @@ class Remembering(Scaled):
         return super().forward(x)
 
 
-@pytest.mark.costly
 def test_dp_sgd_refuses_a_forward_that_writes_on_the_device() -> None:
     model, spec = bound(Remembering()), TrainSpec(batch_size=24, steps=1)
     with pytest.raises(ConfigError, match="changes its weights or buffers"):

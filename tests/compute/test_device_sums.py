@@ -92,13 +92,11 @@ SINGLE_UPDATES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", ONLY_THE_MEAN)
 def test_one_sum_returns_in_each_round(case: str) -> None:
     assert models_fetched(ONLY_THE_MEAN[case]) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore:privacy.deterministic_noise is true")
 @pytest.mark.parametrize("case", SINGLE_UPDATES)
 def test_single_updates_return_where_they_are_needed(case: str) -> None:

@@ -68,7 +68,6 @@ def reports(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(path.read_text()) for path in sorted(folder.rglob("report.json"))]
 
 
-@pytest.mark.costly
 def test_workers_share_the_device_and_give_the_outcomes_of_the_cpu(
     started: list[int], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -86,14 +85,12 @@ def test_workers_share_the_device_and_give_the_outcomes_of_the_cpu(
     assert [report["device"] for report in reports(tmp_path / "runs")] == ["pretend:0", "pretend:0", "cpu"] * 2
 
 
-@pytest.mark.costly
 def test_a_sweep_on_the_cpu_keeps_its_workers_on_a_host_with_a_device(started: list[int]) -> None:
     found = sweep({"own": {"train.function": report_process}})
     assert started == [1, 1]
     assert len({outcome.rounds[-1].metrics["train_loss"] for outcome in found.outcomes["own"].values()}) == 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("obstacle", ["a global that was set", "a lambda", "code that cannot be checked"])
 def test_code_that_would_differ_in_a_worker_runs_here(
     obstacle: str, started: list[int], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -132,7 +129,6 @@ def test_a_full_device_gets_no_workers(started: list[int], monkeypatch: pytest.M
     assert not started
 
 
-@pytest.mark.costly
 def test_the_trials_of_a_search_share_the_device(
     fork_server: BaseContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,7 +89,6 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
     return [(worker["device"], worker["memory_bytes"] / BACKEND.total) for worker in workers]
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("forked_workers")
 async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
@@ -125,7 +124,6 @@ def cluster_with_a_gpu(tmp_path: Path) -> Iterator[None]:
         yield
 
 
-@pytest.mark.costly
 @needs_ray
 @pytest.mark.usefixtures("cluster_with_a_gpu")
 async def test_two_actors_share_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

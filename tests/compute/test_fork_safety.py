@@ -34,7 +34,6 @@ async def trains_as_here(compute: Processes, job: FitJob) -> bool:
         await compute.close()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("host", ["with a device", "macOS"])
 async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     job = replace(fit_job(), spec=TrainSpec(optimizer="Adam"))
@@ -90,7 +89,6 @@ def output_of(script: str, folder: Path) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("device", "outcome"), [(False, "FitResult"), (True, "Unsendable")])
 def test_a_script_without_a_guard_runs_once(
     device: bool, outcome: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -141,7 +139,6 @@ def test_polars_is_found_only_in_jobs_that_can_reach_it(tmp_path: Path) -> None:
     assert not search.finds([fit_job(), other, with_loss(partial(scaled, [1]))])
 
 
-@pytest.mark.costly
 async def test_a_job_may_use_polars_after_its_parent() -> None:
     assert await trains_as_here(Processes(1), grouping_job())
 
@@ -167,7 +164,6 @@ print(threads(), asyncio.run(Processes(1).run(job)).num_examples)
 """
 
 
-@pytest.mark.costly
 def test_openmp_has_one_thread_in_a_fork(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("sklearn")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))

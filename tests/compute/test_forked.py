@@ -141,7 +141,6 @@ async def test_a_process_that_cannot_be_forked_is_a_loss(worker, monkeypatch):
     assert (await computed(worker, fit_job()))[0].steps == 6
 
 
-@pytest.mark.costly
 def test_it_moves_from_one_loop_to_the_next_even_in_the_middle_of_work(worker):
     slow, quick = fit_job(epochs=400), fit_job()
 
@@ -163,7 +162,6 @@ async def test_end_does_not_wait_for_work(worker):
     assert worker.pid is None
 
 
-@pytest.mark.costly
 async def test_a_parcel_larger_than_a_pipe_holds(worker):
     job = fit_job()
     jobs = [replace(job, seed=2**62 + seed) for seed in range(6000)]

@@ -111,7 +111,6 @@ def test_a_program_names_its_device(case: str, tmp_path: Path, monkeypatch: pyte
     subprocess.run([sys.executable, "-c", PROGRAM + PROGRAMS[case], real_device(monkeypatch), tmp_path], check=True)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("case", PROGRAMS)
 def test_these_programs_work_on_the_pretend_device(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +119,6 @@ def test_these_programs_work_on_the_pretend_device(case: str, tmp_path: Path, mo
     subprocess.run([sys.executable, "-c", PROGRAM + roomy + PROGRAMS[case], "pretend", tmp_path / "runs"], check=True)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.preloaded(*NODE)
 @pytest.mark.parametrize("case", [full("cohort"), "functional"])

@@ -117,7 +117,6 @@ def check_results(training, folder):
         check_noise(sites)
 
 
-@pytest.mark.costly
 @cases(stand_in("plain", is_full=True), stand_in("noise"), real("plain"), real("noise"))
 def test_a_launched_script(device, training):
     command = ["launch", str(SITES), script.__file__, device, training]
@@ -127,7 +126,6 @@ def test_a_launched_script(device, training):
     check_results(training, f"runs/device_script-launch-{SITES}")
 
 
-@pytest.mark.costly
 @cases(stand_in("plain"), stand_in("noise", is_full=True), real("plain"), real("noise"))
 def test_a_simulated_script(device, training):
     down = 100 * CRASH + 50
@@ -138,7 +136,6 @@ def test_a_simulated_script(device, training):
     check_results(training, "runs/it")
 
 
-@pytest.mark.costly(but=["pretend-ddp"])
 @cases(
     stand_in("ddp"),
     *(stand_in(each, device="cpu", is_full=True) for each in ("ddp", "fsdp2")),  # torch's own wrappers, as on CUDA

@@ -43,7 +43,6 @@ def simulated() -> Tensor:
     return next(outcome.module().parameters())
 
 
-@pytest.mark.costly
 def test_the_callers_modes_change_nothing_and_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     options = [word for name, value in SMALL.items() for word in (f"--{name}", str(value))]

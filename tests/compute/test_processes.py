@@ -39,7 +39,6 @@ from tests.compute.kit import Call, blobs, check_compute, fit_job
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
 
-@pytest.mark.costly
 @check_compute
 async def test_conformance(check):
     await check(lambda: Processes(2))
@@ -98,7 +97,6 @@ async def test_results_stay_when_the_memory_is_used_again():
     await compute.close()
 
 
-@pytest.mark.costly
 async def test_workers_are_started_once_and_anew_only_for_what_they_do_not_know():
     compute = Processes(2)
     await compute.run_all(jobs_of_one_model(4)[:0])
@@ -205,7 +203,6 @@ async def test_the_jobs_of_a_worker_that_dies_run_again(tmp_path):
     await compute.close()
 
 
-@pytest.mark.costly
 async def test_a_job_that_kills_its_workers_is_given_up_and_the_others_are_not():
     compute, jobs = Processes(2), deadly_jobs(12, 5)
     found = await compute.run_all(jobs)
@@ -252,7 +249,6 @@ asyncio.run(main(), debug=True)
 """
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded
 @pytest.mark.parametrize(
     ("then", "number"),
@@ -287,7 +283,6 @@ def children() -> set[str]:
     return {pid for task in Path("/proc/self/task").glob("*/children") for pid in task.read_text().split()}
 
 
-@pytest.mark.costly
 async def test_nothing_is_left_of_it_here():
     gc.collect()  # what other tests have left
     compute = Processes(2)
@@ -363,7 +358,6 @@ async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_pa
     assert found.num_examples == 7
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("spawned", [False, True], ids=["forked", "spawned"])
 def test_fedproto_leaves_all_its_jobs_to_the_workers(spawned, monkeypatch):
     tables = {"course": {"name": "fedproto", "rounds": 3}, "topology": {"n": 4}, "data": {"subsample": 0.2}}
@@ -397,7 +391,6 @@ class Net(nn.Sequential):
 """
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("then", "cause"), [("pass", ""), ("os._exit(7)", "exit code 7"), ("raise RuntimeError('no way')", "no way")]
 )

@@ -41,7 +41,6 @@ async def test_noise_repeats_only_for_the_same_secret_round_and_model(function: 
     assert found[0] == found[1] and len(set(found)) == 5
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("policy", "equal"), [([], True), (["--seeds", "secret"], False)])

@@ -55,7 +55,6 @@ def frozen_job(layers: int):
     return replace(job, model=model, params=model.initial)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_frozen_model_keeps_no_file_open_for_each_tensor() -> None:
     job, compute, before = frozen_job(40), DeviceProcesses(["cpu"], 2), open_files()

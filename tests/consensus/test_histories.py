@@ -93,7 +93,6 @@ def batches(first, last):
     return [range(start, start + 10) for start in range(first, last, 10)]
 
 
-@pytest.mark.costly(but=["range(0, 10)-closed"])
 @pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])
 @pytest.mark.parametrize("seeds", [range(10), *batches(10, 80), *map(full, batches(80, 1000))], ids=str)
 def test_five_members_keep_all_invariants_and_go_on_once_the_faults_stop(seeds, is_open, monkeypatch):

@@ -99,7 +99,6 @@ def test_a_consistent_partition_deals_the_test_part_too() -> None:
         config(partition={"scheme": "bootstrap", "consistent": True})
 
 
-@pytest.mark.costly
 def test_models_lie_openly_where_clients_only_train() -> None:
     """As names, shapes and strides, for clients without torch."""
     plain = {name for name in ON_DIGITS.split() if prepare(config(course={"name": name})).plain_layout}
@@ -130,7 +129,6 @@ def test_nodes_of_a_graph_are_with_one_client_each() -> None:
     assert data_notes(prepare(config())) == []
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("partition", [{"scheme": "community"}, {"edges": "sums"}])
 def test_a_graph_is_learned_alike_in_a_simulation_and_over_links(partition: dict[str, str]) -> None:
     course = {"name": "fedavg", "rounds": 3}

@@ -60,7 +60,6 @@ def test_every_compute_has_a_name():
     assert set(COMPUTES) == {"inline", "cohort", "threads", "processes", "ray"}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.preloaded
 def test_processes_train_on_the_cpu_of_a_host_with_an_accelerator(tmp_path: Path) -> None:

@@ -56,7 +56,6 @@ def with_value(course: str, section: str, name: str, value: object) -> dict[str,
     }
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
@@ -167,7 +166,6 @@ def test_the_hash_is_of_what_all_must_agree_on() -> None:
 KEYS = ("course", "name", "train", "model", "data", "topology", "lr", "hidden", "rounds", "parameters")
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @given(st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),

@@ -66,7 +66,6 @@ def test_the_scale_is_that_of_all_sites_together(tmp_path: Path, model: str, axe
     assert x.std(axes) == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.costly
 def test_masked_peers_learn_small_contrasts_with_what_init_writes(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     assert init_command([str(tmp_path), "--peers", "--data", scans(tmp_path / "scans")]) == 0

@@ -114,7 +114,6 @@ async def test_each_algorithm_is_masked_on_hosts_or_refused_with_the_word(
 UNEQUAL = "--partition.scheme lognormal --data.subsample 0.3 --course.rounds 2"
 
 
-@pytest.mark.costly(but=["dpsgd"])
 @pytest.mark.parametrize("name", MASKED)
 async def test_masked_hosts_of_unequal_sizes_get_the_model_of_their_simulation(name: str, tmp_path, wiretap) -> None:
     options = f"--course.name {name} {UNEQUAL} {NEEDS.get(name, '')}"
@@ -130,7 +129,6 @@ async def test_masked_hosts_of_unequal_sizes_get_the_model_of_their_simulation(n
     assert differences.quantile(0.9) < 1e-5 and differences.max() < 1e-2
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     ("course", "family"),
@@ -158,7 +156,6 @@ async def test_a_host_stops_before_its_rows_make_a_sum_its_own_model(course, fam
     assert all(host.report for host in await run_on_hosts(tmp_path, tables, data=rows, options=words))
 
 
-@pytest.mark.costly
 def test_an_unfinished_run_of_masked_gossip_keeps_its_equal_weights() -> None:
     masked = "--course.name dpsgd --topology.family full --course.privacy secagg-hood"
     options, begun, _ = hosted(f"{masked} --course.weights equal")

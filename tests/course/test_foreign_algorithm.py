@@ -44,7 +44,6 @@ def course(trap: Trap) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "fuzz"])
 @pytest.mark.usefixtures("preloaded_workers")
 def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:

@@ -45,7 +45,6 @@ def outputs(setup, shard, params=None):
         return model.task.outputs(model.module, shard.batch(shard.indices))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", GRAPH_NETWORKS)
 def test_each_network_learns(name):
     setup = prepared(model={"name": name}, partition={"overlap": 0.7}, course={"rounds": 10})
@@ -290,7 +289,6 @@ def test_a_graph_network_needs_edges():
         prepared(None)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("data", "rows"), [({}, 90), (LINKS, 3 * round(0.2 * GRAPH["edges"].shape[1]))])
 def test_a_stored_model_is_applied_to_a_graph(tmp_path, capsys, data, rows):
     np.savez(graph := tmp_path / "graph.npz", **GRAPH)
@@ -326,7 +324,6 @@ def told_by_neighbours(blank, *, masks):
     return {"x": x, "y": np.r_[y, np.full(100, blank)], "edges": node.reshape(2, 100), **parts}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("model", ["gcn", "logistic"])
 @pytest.mark.parametrize(("blank", "masks"), [(-1, True), (-1, False), (np.nan, True)])
 def test_nodes_without_a_label_pass_messages_and_are_no_class(blank, masks, model):

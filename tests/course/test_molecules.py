@@ -54,7 +54,6 @@ def own_files(course, data):
     })  # fmt: skip
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "data"),
     [
@@ -93,7 +92,6 @@ def test_standardise_scales_the_label_of_molecules_alike_for_all_sites():
         assert torch.equal(shard.batch(shard.indices).inputs["x"], raw[seat].batch(shard.indices).inputs["x"])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "data"),
     [({}, CLASSES), ({}, SEVERAL), ({}, {**NUMBERS, "prepare": "alone"}), ({"privacy": "secagg"}, NUMBERS)],
@@ -139,7 +137,6 @@ def test_a_target_that_is_no_flag_is_refused():
         load_dataset(DataSpec("1.csv", smiles="smiles", targets=("acid", "size")))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("data", "column", "in_its_units"),
     [

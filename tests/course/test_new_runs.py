@@ -17,7 +17,6 @@ def test_a_simulation_is_refused(tmp_path, capsys):
         p2pfl.simulate("digits", settings={"course.secagg.bits": 12})
 
 
-@pytest.mark.costly
 def test_a_search_over_a_setting_without_effect_says_so(tmp_path, capsys):
     options = "--over partition.sigma=0.1,0.2 --scheduler grid --course.rounds 1 --data.subsample 0.1"
     assert tune_command(["digits", *options.split(), "--runs", str(tmp_path)]) == 0

@@ -66,7 +66,6 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads(done.stdout)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_new_field_is_sent_at_its_default_and_a_run_without_it_is_still_found(next_release):
     usual = next_release["usual"]

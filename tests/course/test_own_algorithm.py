@@ -119,7 +119,6 @@ def test_only_texts_that_come_from_elsewhere_need_permission(name: str) -> None:
     assert asked(label="/etc/x", labels=["two", "three"]) == ["course.name", "course.label", "course.labels"]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 def test_commands_take_it(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

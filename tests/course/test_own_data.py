@@ -196,7 +196,6 @@ def test_a_partition_of_a_graph() -> None:
     assert sum(sizes(setup)) == len(setup.dataset.train)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(

@@ -76,7 +76,6 @@ class Biases(nn.Module):
         return (self.of_users(pairs[:, 0]) + self.of_items(pairs[:, 1]))[:, 0]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [{}, {"coordinator": "elect"}], ids=["server", "elected"])
 def test_an_item_has_one_vector_and_a_site_keeps_its_users_and_rare_items(tmp_path, course):
     config, _ = ratings(tmp_path, course={"rounds": 4, **course}, train={"epochs": 12})
@@ -99,7 +98,6 @@ def test_two_tables_of_items_learn_like_one():
     torch.testing.assert_close(torch.cat([split.item.weight.grad, split.own_item.weight.grad]), whole.item.weight.grad)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "shared"),
     [
@@ -121,7 +119,6 @@ async def test_hosts_train_as_the_simulation_and_no_message_has_a_private_id(tmp
         assert outcome.module(seat).user.weight[0].detach().numpy().tobytes() not in heard
 
 
-@pytest.mark.costly
 async def test_a_site_names_only_what_its_own_policy_allows(tmp_path):
     config, files = ratings(tmp_path)
     sources = {"a": (files[1], {"seat": 1, "values": ("item=okapi1",)}), "b": (files[2], {"seat": 2})}
@@ -133,7 +130,6 @@ async def test_a_site_names_only_what_its_own_policy_allows(tmp_path):
     assert (items.shared, items.private) == ((*FILMS[:9], "okapi1"), ("film10", "okapi3"))
 
 
-@pytest.mark.costly
 async def test_a_restart_keeps_rows_vectors_and_test_rows_and_a_latecomer_takes_the_agreed_items(tmp_path):
     config, files = ratings(tmp_path, course={"min_clients": 1})
     sites = Sites(tmp_path, config)
@@ -220,7 +216,6 @@ def test_only_new_runs_get_private_users_by_default(tmp_path):
     assert read_course(draft_of(former, "hub", "run"), ()).course.name == "fedavg"
 
 
-@pytest.mark.costly
 def test_a_course_that_cannot_keep_users_is_told_which_tensors_have_them(tmp_path):
     with pytest.raises(ConfigError, match=r'course\.private = \["user\.weight"\]'):
         prepare(ratings(tmp_path, course={"name": "fedprox"})[0])

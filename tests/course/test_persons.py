@@ -41,7 +41,6 @@ def of_persons(source: str = "{seat}.csv", **tables: dict[str, Any]) -> Config[A
     return course(source, **tables | {"data": {"person": "patient"} | tables.get("data", {})})
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "ditto"])
 async def test_hosts_agree_with_the_simulation_and_store_no_id(name: str, tmp_path: Path) -> None:
     config = of_persons(course={"name": name, "rounds": 2}, partition={"holdout": 0.2})
@@ -86,7 +85,6 @@ def test_new_rows_of_an_endless_course_leave_the_held_out_persons_held_out() -> 
     assert len({*setup.dataset.test.persons} & {*setup.newer[1].shard.persons}) <= 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("algorithm", ["fedavg", "boost"])
 def test_a_model_needs_no_id_and_tells_none(algorithm: str, capsys: pytest.CaptureFixture[str]) -> None:
     given = ["--data", visits("all.csv", 60), "--label", "diagnosis", "--data.person", "patient"]
@@ -110,7 +108,6 @@ def test_a_function_may_give_new_frames_with_ids_or_without() -> None:
     assert [main(["evaluate", "runs/r", "--data", f"./load.py:{name}"]) for name in ("ids", "none")] == [0, 0]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["text", "smiles"])
 def test_new_texts_and_molecules_need_no_id(kind: str, tmp_path: Path) -> None:
     Path("course.toml").write_text('[course]\nname = "fedavg"')

@@ -77,7 +77,6 @@ def test_all_sites_use_the_figures_of_the_pooled_training_rows():
         assert dataset.x[:, 4:].sum(1).tolist() == (table.town != "Rare").tolist()
 
 
-@pytest.mark.costly
 def test_predictions_and_errors_have_the_units_of_the_label(capsys):
     tables, course = regions()
     Path("course.toml").write_text(course_text(from_mapping(course)))
@@ -156,7 +155,6 @@ def test_images_of_all_sites_share_the_scale_of_each_channel():
     assert x.mean((0, 2, 3)).abs().max() < 1e-5 and shards[1].dataset.x.max() < 0 < shards[2].dataset.x.min()
 
 
-@pytest.mark.costly
 @given(st.floats(-1e6, 1e6), st.floats(1e-3, 1), st.lists(st.integers(15, 60), min_size=2, max_size=4))
 def test_pooled_figures_are_those_of_all_rows_however_they_are_cut(mean, spread, sizes):
     rng = np.random.default_rng(sizes)

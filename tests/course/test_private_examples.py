@@ -65,7 +65,6 @@ QUESTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("question", QUESTIONS)
 async def test_one_row_changes_no_count_and_moves_no_other_person(question: str, tmp_path: Path) -> None:
     async def seen(positive: int | None) -> tuple[object, set[int]]:

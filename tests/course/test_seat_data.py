@@ -104,7 +104,6 @@ def test_a_host_without_data_has_the_same_model(tmp_path: Path) -> None:
     assert not blank.shards and not data_notes(blank)[1:]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_server_without_data_ends_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     """Although it is restarted before a client has come, and it and a client in the middle of the run."""

@@ -39,7 +39,6 @@ def initialised(frame: pl.DataFrame, *options: str) -> dict[str, Any]:
     return tomllib.loads(Path("course.toml").read_text())["data"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("names", "options", "expected"),
     [
@@ -55,7 +54,6 @@ def test_init_finds_a_series(names: dict[str, str], options: list[str], expected
     assert {name: data[name] for name in ("timeline", "calendar", "test_from") if name in data} == expected
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("algorithm", ["fedavg", "boost", "boost --epsilon 50"])
 def test_new_rows_need_only_their_date(algorithm: str) -> None:
     initialised(series().select("day", "label"), "--algorithm", *algorithm.split())
@@ -66,7 +64,6 @@ def test_new_rows_need_only_their_date(algorithm: str) -> None:
     assert [each < 7.5 for each in pl.read_csv("out.csv")[:, -1]] == [day.weekday() > 4 for day in days]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "first"),
     [
@@ -103,7 +100,6 @@ def test_noise_needs_a_side_that_follows_from_a_persons_own_rows(data: dict[str,
         from_mapping({"course": {"name": "fedavg"}, "data": DATA | data, "privacy": privacy})
 
 
-@pytest.mark.costly
 async def test_hosts_agree_with_the_simulation(tmp_path: Path) -> None:
     for seat in range(4):
         series(100 + 20 * seat, seat).write_csv(f"{seat}.csv")
@@ -113,7 +109,6 @@ async def test_hosts_agree_with_the_simulation(tmp_path: Path) -> None:
     assert torch.equal(found[0], (await asyncio.to_thread(simulate, prepare(config))).params)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "boost"])
 async def test_the_policy_knows_the_date_and_not_its_calendar(tmp_path: Path, name: str) -> None:
     data = {"label": "label", "task": "regression", "calendar": ["day"], "drop": ["day", "number"], "prepare": "alone"}
@@ -123,7 +118,6 @@ async def test_the_policy_knows_the_date_and_not_its_calendar(tmp_path: Path, na
         await joined(tmp_path / "b", config, "rows.csv", columns=("who", "label"), single_rows=True)
 
 
-@pytest.mark.costly
 def test_each_fold_of_a_series_is_predicted_from_the_past() -> None:
     series().with_columns(label=pl.col("number")).write_csv("rows.csv")
     options = ["--topology.n", "4", "--course.rounds", "20", "--course.lr", "0.5", "--data.timeline", "day"]

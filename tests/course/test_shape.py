@@ -134,7 +134,6 @@ def own_open_course(algorithm: str, **settings) -> Config:
     return from_mapping({**tables, "course": {"name": f"{__name__}:{algorithm}", **settings}})
 
 
-@pytest.mark.costly
 async def test_an_open_course_with_an_own_gossip_algorithm_has_no_hub_and_outlives_its_author(tmp_path):
     config = own_open_course("OWN_GOSSIP", rounds=14, finish="agree")
     assert prepare(config).has_overlay

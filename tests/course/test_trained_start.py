@@ -108,7 +108,6 @@ def test_a_run_from_trained_weights_is_evaluated_as_it_was_trained(capsys: pytes
     assert '"accuracy":1.0' in capsys.readouterr().out.replace(" ", "")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize(("source", "scheme"), [("0.csv", "iid"), ("{seat}.csv", "own")])
 async def test_the_hub_decides_for_sites_that_lack_the_weights(source: str, scheme: str, tmp_path: Path) -> None:

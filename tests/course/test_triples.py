@@ -82,7 +82,6 @@ def test_the_order_of_the_lines_changes_nothing(tmp_path):
         torch.testing.assert_close((first.inputs, first.targets), (second.inputs, second.targets))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("negatives", [0, 1])
 def test_sites_agree_on_numbered_relations_and_need_the_same_nodes(tmp_path, negatives):
     parts = {seat: [each for each in TRIPLES if each[1] % 2 == seat % 2] * 10 for seat in (1, 2)}
@@ -126,7 +125,6 @@ def renamed(lines):
     return [tuple("a" if name == "n7" else name for name in line) for line in lines]
 
 
-@pytest.mark.costly
 def test_links_are_predicted_by_name_and_an_unknown_id_is_named(run, tmp_path, capsys):
     asked = [*renamed(NAMED[7::-1]), ("n3", "?", "n2")]
     source = written(tmp_path, renamed(NAMED[8:]), asked, nodes=[f"n{node}" for node in range(14)])

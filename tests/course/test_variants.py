@@ -65,7 +65,6 @@ def tasks(name: str = "fedper", **tables: dict[str, Any]) -> Config[Any]:
     return from_mapping({table: usual.get(table, {}) | tables.get(table, {}) for table in usual | tables})
 
 
-@pytest.mark.costly
 def test_a_round_averages_the_encoders_and_leaves_the_heads() -> None:
     setup = prepare(tasks(course={"rounds": 1}))
     learners = [setup.learner(seat, Inline()) for seat in (1, 2, 3)]
@@ -120,7 +119,6 @@ def test_a_late_peer_gets_only_the_shared_part() -> None:
     assert taker.vector(sent).tolist() == [*taker.model.initial[:5].tolist(), *range(15, 27)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "scheme"), [full("fedper", "iid"), ("dpsgd", "own"), ("fedper", "own")])
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path, name: str, scheme: str) -> None:
     topology = {"n": 4, "family": "star"}
@@ -134,7 +132,6 @@ def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path, name: str, 
     assert all(models[seat].equal(outcome.own[seat]) for seat in files)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("data", "options", "error", "named"),
     [
@@ -190,7 +187,6 @@ def test_tables_count_for_the_hash_and_the_terms() -> None:
     assert to_mapping(only_train)["nodes"] == {"1": {"train": {"lr": 0.5}}}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
@@ -225,7 +221,6 @@ def test_an_algorithm_without_private_tensors_takes_other_data_of_the_same_shape
         prepare(setup.config)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedper", "dpsgd"])
 def test_the_model_of_each_seat_is_stored_and_opens(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("tasks.toml").write_text(course_text(tasks(name)))

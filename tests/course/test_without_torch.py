@@ -102,7 +102,6 @@ def simulate_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[
         process.kill()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -123,7 +122,6 @@ def test_the_command_simulates_each_method(
     assert "verdict" in report or name in ("kaplan-meier", "kmeans", "statistics")
 
 
-@pytest.mark.costly(but=["among peers"])
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -196,7 +194,6 @@ assert str(p2pfl.study(data=[pandas.read_csv("table.csv")] * 3).table_one(by="wa
 """
 
 
-@pytest.mark.costly
 def test_no_command_on_a_run_on_tables_loads_torch(tmp_path: Path) -> None:
     """Those of hosts are tested above, and those of standing sites in tests/studies/service/test_serve.py."""
     tables = course(tmp_path, "boost", {"course": {"rounds": 2, "depth": 2}})
@@ -204,7 +201,6 @@ def test_no_command_on_a_run_on_tables_loads_torch(tmp_path: Path) -> None:
     python(tmp_path, EVERY_COMMAND)
 
 
-@pytest.mark.costly
 def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) -> None:
     """On the loop, the import would keep it silent for seconds, and the hub would give it up."""
     run = "from p2pfl.cli.main import run; run()"
@@ -228,7 +224,6 @@ def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) ->
     assert re.findall(r"torch in (\w+)", said) == ["thread"]
 
 
-@pytest.mark.costly
 def test_a_program_gets_the_same_result_as_with_torch(tmp_path: Path) -> None:
     tables = course(tmp_path, "boost")
     result = python(tmp_path, f"{NO_TORCH}import p2pfl; print(p2pfl.simulate({tables!r}).result)")
@@ -245,7 +240,6 @@ def test_a_program_that_asks_gets_the_empty_data_model_and_learner(tmp_path: Pat
     assert model_hash(p2pfl.simulate(setup).params) == model_hash(torch.empty(0))
 
 
-@pytest.mark.costly
 def test_torch_gets_one_thread_if_it_is_loaded_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     program = (

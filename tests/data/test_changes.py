@@ -103,7 +103,6 @@ def test_a_header_may_lack_the_row_names(separator: str) -> None:
         assert [*table.columns] == ["age", "pain", "label"] and table.numbers("age").tolist() == [*patients()["age"]]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("column", "usual", "odd", "setting"),
     [
@@ -160,7 +159,6 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
         of_sites([patients()] * 3, "glm", source=f"./load_{parameters}.py:pair")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("labels", [["no", "yes"], full([0.5, 2.5])])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))

@@ -72,7 +72,6 @@ def test_a_class_that_is_not_among_the_labels_is_named(tmp_path: Path) -> None:
         load_dataset(DataSpec(str(tmp_path / "data.npz"), labels=("a",)))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(("label", "refused"), [("ill", False), ("Ill", False), ("sick", True)])
 def test_a_simulation_compares_the_files_of_its_nodes_as_hosts_do(tmp_path: Path, label: str, refused: bool) -> None:

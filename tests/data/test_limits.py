@@ -79,14 +79,12 @@ def test_a_large_file_is_unpacked_whole(tmp_path: Path, monkeypatch: pytest.Monk
     assert unpacked(written(tmp_path / "a.gz", content)) == content
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_repetitive_table_of_a_million_rows_is_read(tmp_path: Path) -> None:
     path = written(tmp_path / "a.csv.gz", b"a,label\n" + b"1,x\n2,y\n" * 500_000)
     assert len(load_dataset(DataSpec(source=str(path))).x) == 1_000_000
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize(

@@ -91,7 +91,6 @@ def test_data_larger_than_the_memory_that_a_process_may_have(folder: Path) -> No
     assert found.stdout.strip() == "228", found.stderr
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.preloaded
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is one of Linux")

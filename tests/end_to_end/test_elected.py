@@ -125,7 +125,6 @@ def accuracy(run: Path, data: Path, capsys: pytest.CaptureFixture[str]) -> float
     return float(json.loads(capsys.readouterr().out)["metrics"]["accuracy"])
 
 
-@pytest.mark.costly
 async def test_two_leaders_die_and_a_sixth_site_joins(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
     await sites.begin(OPEN)
     await sites.running[1].row("round", round=3, participants=5)
@@ -144,7 +143,6 @@ async def test_two_leaders_die_and_a_sixth_site_joins(sites: Sites, capsys: pyte
     assert calm > 0.95 and accuracy(disturbed, kept_back, capsys) == pytest.approx(calm, abs=0.01)
 
 
-@pytest.mark.costly
 async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sites: Sites) -> None:
     await sites.begin()
     await sites.running[1].row("round", round=3, participants=5)
@@ -156,7 +154,6 @@ async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sit
     assert 0 < (await resumed.row("resumed"))["round"] < ROUNDS
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*NODE)
 async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
     """By `p2pfl host`, `invite` and `join`, each in the folder of its site."""

@@ -90,7 +90,6 @@ def blameless(*processes: Running) -> None:
         assert process.complaints == ""
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("text", "count"), [(FEDAVG, 3), (DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
@@ -125,7 +124,6 @@ def contents(folders: list[Path], name: str) -> list[bytes]:
     return [(folder / name).read_bytes() for folder in folders]
 
 
-@pytest.mark.costly
 async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: Path) -> None:
     course = written(tmp_path, LONG)
     async with (
@@ -166,7 +164,6 @@ async def test_code_that_a_course_names_runs_where_its_user_says_so(tmp_path: Pa
         assert await hub.end() == 0
 
 
-@pytest.mark.costly
 async def test_a_client_that_fails_in_every_round_does_not_end_as_if_it_had_trained(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("def fit(params):\n    raise ValueError('broken')\n")
     function = f"{tmp_path / 'broken.py'}:fit"
@@ -179,7 +176,6 @@ async def test_a_client_that_fails_in_every_round_does_not_end_as_if_it_had_trai
     assert "failed on this node in every round; the last error: ValueError: broken" in client.stderr
 
 
-@pytest.mark.costly
 async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tmp_path: Path) -> None:
     text = FEDAVG.replace("n = 3", "n = 2").replace("rounds = 3", 'rounds = 3\nkeep = "best"\nbest_by = "acuracy"')
     async with (
@@ -190,7 +186,6 @@ async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tm
     assert "course.best_by is 'acuracy', which is not measured" in hub.stderr
 
 
-@pytest.mark.costly
 async def test_an_interrupted_client_says_goodbye_even_in_the_midst_of_training(tmp_path: Path) -> None:
     course = written(tmp_path, BUSY)
     async with AsyncExitStack() as kept:
@@ -297,7 +292,6 @@ async def nonsense(address: str, *packets: Packet) -> LinkError:
 audited = partial(execute, module="tests.end_to_end.audited", dev=True)
 
 
-@pytest.mark.costly
 async def test_a_course_goes_on_whatever_strangers_and_a_hostile_client_send(tmp_path: Path) -> None:
     course = written(tmp_path, FEDAVG.replace("rounds = 3", "rounds = 6\ndeadline_seconds = 1.5"))
     lies = [floats(*[math.nan] * 2410), None, floats(1, 2, 3)]
@@ -370,7 +364,6 @@ async def test_who_may_not_join_is_told_why_and_the_node_lives_on(
     blameless(hub)
 
 
-@pytest.mark.costly
 async def test_nobody_at_the_address_is_told_in_the_line_of_the_wait(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -16,7 +16,6 @@ from tests.end_to_end.process import node
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_course_with_a_killed_site_ends_with_the_hash_of_its_simulation(tmp_path):
     source, course = site_files(tmp_path), {"evaluate": "clients", "rounds": 30}

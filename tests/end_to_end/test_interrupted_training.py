@@ -30,7 +30,6 @@ lr = 0.001
 """
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("compute", ["threads", pytest.param("processes", marks=pytest.mark.full)])
 async def test_a_killed_client_continues_within_its_round(compute: str, tmp_path: Path) -> None:

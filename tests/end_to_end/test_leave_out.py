@@ -15,7 +15,7 @@ from p2pfl import NetworkKey
 from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port, node
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 NAMES = ("north", "east", "south", "west")
 OTHERS = NAMES[:3]
 STAR = ("--course", "job.toml")

@@ -29,7 +29,6 @@ n = 2
 """
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_node_is_seen_from_outside_while_it_runs(tmp_path: Path) -> None:
     course = tmp_path / "course.toml"
@@ -72,7 +71,6 @@ def test_a_mistake_is_a_line_of_the_log_and_an_exit_code(tmp_path: Path, capsys:
     assert said.out == ""
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_node_that_is_terminated_is_done(tmp_path: Path) -> None:
     """As systemd and containers do it."""

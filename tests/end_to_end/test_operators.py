@@ -32,7 +32,6 @@ def course(folder: Path, rounds: int, n: int = 2, name: str = "fedavg") -> str:
     return str(folder / "course.toml")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_the_address_that_is_typed_decides_who_gets_the_updates(tmp_path: Path) -> None:
     """A client has left a run of one hub, and is started with the address of another."""
@@ -78,7 +77,6 @@ def participants(*hubs: Running) -> set[int]:
     return {row["participants"] for hub in hubs for row in hub.rows if row["kind"] == "round"}
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_no_round_has_fewer_clients_after_an_outage_at_the_hub(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 4, "--course.rejoin-seconds", "2")
@@ -119,7 +117,6 @@ async def test_a_host_with_a_copied_identity_is_told_so(name: str, tmp_path: Pat
         assert first.alive
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("words", ["--fresh is given", "it belongs to the identity"])
 async def test_a_hub_that_begins_anew_says_why_and_takes_its_client_along(words: str, tmp_path: Path) -> None:
@@ -139,7 +136,6 @@ async def test_a_hub_that_begins_anew_says_why_and_takes_its_client_along(words:
     assert list((tmp_path / "hub" / "runs" / "run-unfinished").glob("round-*")), "the old run can go on"
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)
@@ -160,7 +156,6 @@ async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do
     assert "--gone north frees no seat" in hub.stderr and f"--gone {lost} frees" not in hub.stderr
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_among_peers_an_address_in_gone_is_not_taken_for_a_wrong_id(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)
@@ -174,7 +169,6 @@ async def test_among_peers_an_address_in_gone_is_not_taken_for_a_wrong_id(tmp_pa
     assert "frees no seat" not in first.stderr
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_min_clients_does_not_wait_for_a_client_that_is_declared_gone(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, "--course.min-clients", "2", "--course.rejoin-seconds", "0")
@@ -190,7 +184,6 @@ async def test_min_clients_does_not_wait_for_a_client_that_is_declared_gone(tmp_
             assert (await hub.row("round", participants=1))["round"] > 3
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_hub_goes_on_from_its_backup_and_a_client_without_its_runs(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.end_to_end.process import node
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 SOURCE = """
 import torch

@@ -119,7 +119,6 @@ def test_items_may_be_at_home_and_users_common() -> None:
     assert torch.equal(views[1][2], views[2][2]) and not torch.equal(views[1][1], views[2][1])
 
 
-@pytest.mark.costly
 def test_together_users_learn_what_none_learns_alone() -> None:
     settings = FedOptSettings(rounds=60, private=USER_VECTORS, evaluate="clients", server_lr=0.1)
     losses = course(FEDOPT, settings, epochs=5).play().metric("client_loss")
@@ -135,7 +134,6 @@ def test_the_example_is_better_than_biases_of_users_and_films() -> None:
     assert math.sqrt(found.rounds[-1].metrics["client_loss"]) < 0.952
 
 
-@pytest.mark.costly
 def test_a_rating_is_predicted_by_the_shop_that_has_the_item(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,7 +150,6 @@ def test_a_rating_is_predicted_by_the_shop_that_has_the_item(
     assert json.loads(capsys.readouterr().out)["metrics"]["rmse"] < 0.5
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_with_noise_each_client_measures_its_own_ratings_and_sends_no_metric(tmp_path: Path) -> None:
     rows = "".join(f"u{user},i{item},{1 + (user + item) % 5}\n" for user in range(6) for item in range(30))

@@ -24,7 +24,6 @@ class Echo:
         return Answer(ask.number)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("n", [30, full(200)])
 async def test_many_nodes_find_each_other_and_answer(n: int) -> None:

@@ -137,7 +137,6 @@ def project(tmp_path, topology):
         yield Project(tmp_path, running, topology)
 
 
-@pytest.mark.costly(but=["star-python-end-SIGTERM"])
 @pytest.mark.pairings("star-python-end-SIGTERM", "peers-launch-end-SIGKILL")
 @pytest.mark.preloaded(*GROUP, *NODE)
 @pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGTERM], ids=lambda kill: kill.name)
@@ -172,7 +171,6 @@ def test_the_same_command_finishes_five_folds_and_then_repeats_nothing(project, 
         check_stop(*end_of(process), 2 if "p2pfl.node" in process.args else 1)
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*GROUP, *NODE)
 @pytest.mark.parametrize("topology", ["peers", "star"])
 def test_launch_replaces_no_run_that_is_named_or_only_to_be_loaded(project):
@@ -202,7 +200,6 @@ await asyncio.gather(*(site(network, name) for name in "abc"))
 """
 
 
-@pytest.mark.costly
 def test_a_notebook_repeats_nothing_although_its_kernel_was_killed(tmp_path):
     def execute():
         book = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(CELL)])

@@ -33,7 +33,6 @@ def averaged(played: Played, params: Tensor, seats: list[int], round: int) -> Te
     return torch.from_numpy(np.average(stacked, axis=0, weights=weights)).float()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("loop", [full("asyncio"), "uvloop"])
 async def test_of_twelve_processes_three_are_killed_in_the_middle_of_a_session(loop: str) -> None:

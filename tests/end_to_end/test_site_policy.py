@@ -130,7 +130,6 @@ def accuracy(folder):
     return np.mean(right)
 
 
-@pytest.mark.costly
 async def test_sites_that_require_a_secure_sum_train_a_sensible_model(tmp_path):
     async with federation(tmp_path) as nodes:
         hub, *sites = await nodes.play(10)
@@ -147,7 +146,6 @@ async def test_sites_that_require_a_secure_sum_train_a_sensible_model(tmp_path):
         assert set(sent) <= {kind.value for kind in hidden}
 
 
-@pytest.mark.costly
 async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
     async with federation(tmp_path) as nodes:
         hub, sites = await nodes.hub(100_000), await nodes.sites()
@@ -170,7 +168,6 @@ async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
     assert nodes.sent("cleveland").count(Reveals.DESCRIPTION.value) == 2  # both in the first run
 
 
-@pytest.mark.costly
 async def test_a_fresh_run_at_the_hub_does_not_reset_sessions_per_hour(tmp_path):
     async with federation(tmp_path, "sessions_per_hour = 5") as nodes:  # the preparation of each run is a sum
         first, *_ = await nodes.play(2)
@@ -184,7 +181,6 @@ async def test_a_fresh_run_at_the_hub_does_not_reset_sessions_per_hour(tmp_path)
         assert nodes.sent(name).count(Reveals.MASKED_UPDATE.value) == 3
 
 
-@pytest.mark.costly
 async def test_a_course_that_is_run_again_trains_in_every_round_but_not_from_a_used_model(tmp_path):
     async with federation(tmp_path) as nodes:
         first, *_ = await nodes.play(3)

@@ -41,7 +41,6 @@ def loading(folder, *command):
             process.kill()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("command", ["p2pfl.node", *(f"p2pfl {name}" for name in ("host", "join", "client", "relay"))])
 def test_sigterm_ends_the_imports(tmp_path, command):
     (tmp_path / "msgspec.py").write_text(f"{HANGING}load()")
@@ -60,7 +59,6 @@ def test_sigterm_reaches_process_1(tmp_path):
         assert process.wait(60) == 0
 
 
-@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="--restarts works only there")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
 def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, code):
@@ -71,7 +69,6 @@ def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, 
         assert process.wait(60) == code
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 def test_a_stopped_node_does_not_wait_for_its_data(tmp_path):
     (tmp_path / "hanging.py").write_text(HANGING)

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.slow
 played = cache(compare.played)  # several cases have the same baseline
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("study", "course", "seed", "rounds", "target"),
     [
@@ -34,13 +33,11 @@ def test_it_is_there_in_rounds_in_which_its_baseline_is_not(
     assert cost(played(study, baseline, seed, rounds), target, "rounds") == math.inf
 
 
-@pytest.mark.costly
 def test_who_takes_more_steps_does_not_count_for_more() -> None:
     plain, normalized = (ended(played("unequal", course, 5, 30), "accuracy") for course in ("fedavg", "fednova"))
     assert normalized > plain + 0.05
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", ["fedbuff", "timeup"])
 def test_who_does_not_wait_for_stragglers_is_there_in_half_the_time(course: str) -> None:
     asked = STUDIES["stragglers"].unit
@@ -48,7 +45,6 @@ def test_who_does_not_wait_for_stragglers_is_there_in_half_the_time(course: str)
     assert cost(played("stragglers", course, 1, 60), 0.9, asked) <= 0.5 * waiting < math.inf
 
 
-@pytest.mark.costly
 def test_where_clients_are_alike_one_update_at_a_time_is_there_in_half_the_time() -> None:
     waiting = cost(played("alike", "fedavg", 1, 10), 0.9, "virtual seconds")
     assert cost(played("alike", "fedasync", 1, 150), 0.9, "virtual seconds") <= 0.5 * waiting < math.inf
@@ -60,7 +56,6 @@ def ends(study: str, course: str, seed: int, rounds: int) -> list[float]:
     return [ended(done, metric) for metric in STUDIES[study].ends]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("study", "course", "seed", "rounds"),
     [

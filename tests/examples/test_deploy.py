@@ -186,7 +186,6 @@ def _copy(source: Path, target: Path) -> None:
         shutil.copy(source, target)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_wheel_of_the_image_has_all_that_the_commands_need(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:

@@ -117,7 +117,6 @@ def end_of(process):
     return process.returncode, printed.splitlines(), [json.loads(line) for line in log.splitlines()]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("topology", ["peers", "star"])
@@ -138,7 +137,6 @@ def test_the_files_run_a_script_once(deployment, topology):
     assert "changed_run" in error
 
 
-@pytest.mark.costly
 def test_a_scripts_own_error_is_one_row_of_the_log(deployment):
     (deployment.home / "north" / "train.py").write_text("import p2pfl\n1 / 0\n")
     code, _, [row] = end_of(deployment.start("north", [*listed("ENTRYPOINT"), "train.py"]))

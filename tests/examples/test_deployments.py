@@ -22,7 +22,6 @@ def run(**tables):
     return outcome, accuracy
 
 
-@pytest.mark.costly
 def test_phones_with_fedadam_secure_sums_distributed_noise_and_compression():
     _, accuracy = run(
         world={"profile": "phones"},
@@ -43,7 +42,6 @@ def test_phones_with_fedadam_secure_sums_distributed_noise_and_compression():
     assert accuracy > 0.6
 
 
-@pytest.mark.costly
 def test_open_fedbuff_with_dp_sgd_compression_and_a_server_optimizer():
     _, accuracy = run(
         course={"name": "fedbuff", "rounds": 30, "server_optimizer": "adam"},
@@ -54,7 +52,6 @@ def test_open_fedbuff_with_dp_sgd_compression_and_a_server_optimizer():
     assert accuracy > 0.75
 
 
-@pytest.mark.costly
 def test_open_gossip_with_churn_an_attacker_a_robust_rule_dp_sgd_and_one_final_model():
     def with_rule(rule):
         return run(

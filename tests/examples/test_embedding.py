@@ -45,9 +45,7 @@ def run_python(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 @sockets
-@pytest.mark.parametrize(
-    "topology", ["star", *(pytest.param(name, marks=pytest.mark.costly) for name in ("peers", "ring"))]
-)
+@pytest.mark.parametrize("topology", ["star", "peers", "ring"])
 def test_services_answer_while_they_train_and_end_with_one_model(topology: str) -> None:
     done = run_python("-W", "error", EXAMPLES / "embed_in_aiohttp.py", topology)
     meanwhile = r'(?:meanwhile:  503 .+\n)*(meanwhile:  200 \{"rounds": \d+, "inside": [\d.]+\}\n)+'
@@ -71,7 +69,6 @@ def test_a_users_own_test_passes_without_the_settings_of_this_project(tmp_path: 
     ],
     ids=["ring", "star"],
 )
-@pytest.mark.costly(but=["ring"])
 def test_launch_follows_the_topology_of_the_script(arguments: str) -> None:
     Path("script.py").write_text(SCRIPT.format(arguments=arguments))
     done = run_python("-m", "p2pfl", "launch", "3", "script.py")
@@ -102,7 +99,6 @@ async def final_models(groups: list[p2pfl.Group], servers: list[Coroutine[None, 
 
 
 @sockets
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["ring", "star"])
 async def test_the_groups_on_the_page_of_topologies_train(topology: str, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = free_addresses(SITES + 1)

@@ -73,7 +73,6 @@ def test_examples_say_what_they_show(name: str) -> None:
     assert text.startswith('"""')
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", sweep(TELLING, ALONE))
 def test_an_example_runs(name: str, tmp_path: Path) -> None:
@@ -88,7 +87,6 @@ def test_an_example_runs(name: str, tmp_path: Path) -> None:
     assert not [line for line in said if not line.startswith("note: ")]
 
 
-@pytest.mark.costly(but=["gossip.py"])
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", HERE)
 def test_an_example_runs_in_this_process(

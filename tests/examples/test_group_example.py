@@ -123,7 +123,6 @@ def test_the_example_is_short():
     assert len(EXAMPLE.read_text("utf-8").splitlines()) <= 30
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_three_processes_run_the_example_without_torch(tmp_path):
     async with processes(AS_IT_IS, 3, tmp_path) as start:
@@ -143,7 +142,6 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
     assert last > 9 and weights == [last + 1] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
@@ -155,7 +153,6 @@ async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
     assert errors.decode().splitlines()[-1] == "KeyboardInterrupt"
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 @pytest.mark.parametrize("masked", [True, full(False)])
@@ -167,7 +164,6 @@ async def test_a_large_tree_reaches_a_latecomer(masked, tmp_path, entries=2_000_
     assert error < 1e-5
 
 
-@pytest.mark.costly
 async def test_five_tasks_run_on_virtual_time():
     network = p2pfl.MemoryNetwork()
     hosts = list("abcde")
@@ -181,7 +177,6 @@ async def test_five_tasks_run_on_virtual_time():
     assert first == LINE and others == [first] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_member_shares_the_port_of_a_web_application():
     ports = [free_port() for _ in range(3)]

@@ -26,7 +26,6 @@ def choose(seats, many, records, rng):
 """
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_agree_with_the_simulation_although_a_client_is_killed(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(PARTS)

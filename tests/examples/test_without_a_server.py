@@ -10,7 +10,6 @@ def test_two_nodes_are_absent_at_any_time():
     assert {sum(since <= at < until for _, since, until in absences(2000)) for at in range(2, 2002)} == {2}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_methods_learn_and_their_traffic_is_counted(tmp_path):
     (tmp_path / "a.txt").write_text("The quick brown fox jumps over the lazy dog.\n" * 50)

@@ -88,7 +88,6 @@ def test_a_damaged_file_is_left_for_its_reader(name, content, tmp_path):
     assert [file.read_bytes() for file in tmp_path.iterdir()] == [content]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 @pytest.mark.parametrize("number", [5, 10])

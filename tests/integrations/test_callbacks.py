@@ -136,7 +136,6 @@ def on_a_star(make: Any, folder: Path, algorithm: str, rounds: int, **more: Any)
     return model, steps_of()
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize(("every", "rounds"), [(None, 3), (2, 5)], ids=["epochs", "steps"])
 def test_a_trainer_plays_a_star_to_its_end(make: Any, every: int | None, rounds: int, tmp_path: Path) -> None:
@@ -145,7 +144,6 @@ def test_a_trainer_plays_a_star_to_its_end(make: Any, every: int | None, rounds:
     assert steps == 9
 
 
-@pytest.mark.costly
 @both
 def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
     make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -174,7 +172,6 @@ def test_mistakes(make: Any, tmp_path: Path) -> None:
             make(Group(), tmp_path, 2, **{name: print})
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("averaging", [False, True])
 def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
     """Momentum moves each update further, so the global weights are not the site's own."""

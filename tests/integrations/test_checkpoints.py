@@ -36,7 +36,6 @@ def train_transformers(folder: Path, every_steps: int | None, **arguments: Any) 
 BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("every_steps", "arguments", "saved"),
     [
@@ -62,7 +61,6 @@ def test_the_trainer_saves_only_after_exchanges(
         assert trainer.state.best_model_checkpoint.endswith(f"checkpoint-{trainer.state.best_global_step}")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("arguments", [{"eval_strategy": "epoch"}, {"eval_strategy": "steps", "eval_steps": 3}])
 def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
     trainer, _ = train_transformers(tmp_path, None, **arguments)
@@ -71,7 +69,6 @@ def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str
     assert scores[-1] == trainer.evaluate()["eval_loss"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("every_steps", "checkpoint", "arguments", "files"),
     [
@@ -93,7 +90,6 @@ def test_lightning_s_last_checkpoint_has_the_final_model(
         assert torch.equal(torch.load(kept[name])["state_dict"]["net.1.bias"], final)  # noqa: TID251 - our own file
 
 
-@pytest.mark.costly
 def test_lightning_s_best_checkpoint_is_the_result_of_the_run(tmp_path: Path) -> None:
     result = train_lightning(tmp_path, None, {"monitor": "age", "save_last": True}, {}, metrics="age")
     kept = {each.stem: torch.load(each) for each in (tmp_path / "kept").iterdir()}  # noqa: TID251 - our own files
@@ -102,7 +98,6 @@ def test_lightning_s_best_checkpoint_is_the_result_of_the_run(tmp_path: Path) ->
     assert not torch.equal(kept["last"]["state_dict"]["net.1.bias"], result)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("interval", "warnings"), [(1, 1), (1.0, 0)])
 def test_lightning_warns_once_if_own_weights_can_be_the_best(
     interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -145,7 +140,6 @@ def train_lightning(
     return stored_bias(folder)
 
 
-@pytest.mark.costly
 def test_a_trainer_that_stops_early_ends_with_its_best_and_saves_its_last(tmp_path: Path) -> None:
     from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
@@ -167,7 +161,6 @@ def test_a_trainer_that_stops_early_ends_with_its_best_and_saves_its_last(tmp_pa
     assert not torch.equal(last, best)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("fails", [False, True], ids=["stops", "fails"])
 def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path: Path) -> None:
     """It ends after one round. `WeightAveraging` puts weights of its own into the model at an orderly end."""

@@ -197,7 +197,6 @@ OF_LIGHTNING = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("train", "case"),
     [

@@ -63,7 +63,6 @@ def simulate(trainer, topology, script, place, folder):
     return p2pfl.simulate(site, nodes=3, train_seconds=0.01, settings=settings).results, starts
 
 
-@pytest.mark.costly(but=[f"{each}-peers-early stopping-scored" for each in TRAINERS])
 @pytest.mark.pairings
 @pytest.mark.parametrize(("script", "place"), list(cells()))
 @pytest.mark.parametrize("topology", TOPOLOGIES)
@@ -83,7 +82,6 @@ def test_the_sites_decide_as_one_trainer_on_their_means(trainer, topology, scrip
             assert (ending.best_score, ending.best_level) == pytest.approx((losses[best], levels[best]), abs=1e-4)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("trainer", TRAINERS)

@@ -42,7 +42,6 @@ def on_three_sites(script):
     return [results[index] for index in range(3)]
 
 
-@pytest.mark.costly
 def test_a_logged_f1_is_that_of_all_rows():
     random = np.random.default_rng(0)
     guesses = [random.random(40) < share for share in (0.1, 0.5, 0.9)]
@@ -71,7 +70,6 @@ def test_a_logged_f1_is_that_of_all_rows():
     assert on_three_sites(script) == [pytest.approx([whole] * 3)] * 3
 
 
-@pytest.mark.costly
 def test_a_monitor_of_the_training_gets_the_pooled_value(tmp_path):
     class Logging(Level):
         def training_step(self, batch):
@@ -88,7 +86,6 @@ def test_a_monitor_of_the_training_gets_the_pooled_value(tmp_path):
     assert on_three_sites(script) == [(pytest.approx(pooled), 2, True)] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("hook", "arguments", "rounds"),
     [
@@ -118,7 +115,6 @@ def test_the_stop_of_one_trainer_ends_the_run_for_all(hook, arguments, rounds):
         assert LEVELS[rounds - 2] < level < LEVELS[rounds - 1]
 
 
-@pytest.mark.costly
 def test_an_unnamed_metric_has_no_curve_and_costs_no_further_validation(tmp_path):
     class Counting(Level):
         validations = 0
@@ -139,7 +135,6 @@ def test_an_unnamed_metric_has_no_curve_and_costs_no_further_validation(tmp_path
     assert "val_loss" not in curves
 
 
-@pytest.mark.costly
 def test_the_run_has_the_best_round_while_the_module_goes_on_from_the_last(tmp_path):
     """The only site passes its validation's 0.1 in its first round."""
     group = alone(tmp_path)
@@ -169,7 +164,6 @@ def test_a_site_without_validation_rows_is_told_before_it_trains(tmp_path):
     assert module.trainer.global_step == 0
 
 
-@pytest.mark.costly
 def test_a_restart_remembers_the_best_checkpoint_in_the_folder_of_its_last_start(tmp_path):
     """By default, Lightning's logger gives each start a new folder."""
     group = alone(tmp_path)
@@ -189,7 +183,6 @@ def test_a_restart_remembers_the_best_checkpoint_in_the_folder_of_its_last_start
     assert start("second") == (str(tmp_path / "first/epoch=0-step=2.ckpt"), 4)
 
 
-@pytest.mark.costly
 def test_a_site_that_has_missed_a_round_begins_its_patience_anew():
     class Worsening(ScriptedGroup):
         index = 0

@@ -93,7 +93,6 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.message for each in caplog.records if each.levelno >= logging.WARNING and "p2pfl" in each.name]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @both
 @pytest.mark.parametrize("is_named", [False, True], ids=["found", "named"])
@@ -115,7 +114,6 @@ def test_a_restart_with_a_local_optimizer_and_head_changes_no_bit(
     assert torch.equal(start(group), whole)  # the run has finished
 
 
-@pytest.mark.costly
 @both
 def test_a_restart_within_an_epoch_keeps_the_dropout(train: Any, tmp_path: Path) -> None:
     whole = train(Training(tmp_path, every_steps=2), alone(tmp_path / "whole")())
@@ -125,7 +123,6 @@ def test_a_restart_within_an_epoch_keeps_the_dropout(train: Any, tmp_path: Path)
     assert torch.equal(train(Training(tmp_path, every_steps=2), group()), whole)
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("stops_at", [-1, 7], ids=["to the end", "stopped early"])

@@ -110,7 +110,6 @@ class RecordingGroup(ScriptedGroup):
         return super().average(tree, weight, name=name)
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("topology", ["peers", "star"])
 def test_a_pooled_metric_is_that_of_all_examples_together(train: Any, topology: str, tmp_path: Path) -> None:
@@ -141,7 +140,6 @@ def test_a_pooled_metric_is_that_of_all_examples_together(train: Any, topology: 
             assert pooled == pytest.approx(by_hand, rel=1e-4)
 
 
-@pytest.mark.costly
 @both
 def test_the_local_state_is_saved_after_the_evaluation(train: Any, tmp_path: Path) -> None:
     """So it has what the trainer decides by that. A site that is killed in between runs the round again."""
@@ -159,7 +157,6 @@ def test_the_local_state_is_saved_after_the_evaluation(train: Any, tmp_path: Pat
     assert saves[-1] > 0
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("every", [None, 4])
 def test_only_named_metrics_leave_and_the_training_stays_as_it_was(

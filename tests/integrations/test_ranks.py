@@ -16,7 +16,6 @@ from tests.end_to_end.process import free_port
 pytestmark = [pytest.mark.sockets, pytest.mark.slow, pytest.mark.filterwarnings("ignore::FutureWarning")]
 
 
-@pytest.mark.costly
 @pytest.mark.timeout(400)
 @pytest.mark.preloaded("lightning.pytorch", "peft", "transformers.trainer", "transformers.models.llama.modeling_llama")
 async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from tests.integrations import test_rounds
 from tests.integrations.deciding import HELD_OUT, RATE, ROUNDS, Script, Start
 from tests.integrations.test_rounds import ScriptedGroup, alone
 
-pytestmark = [*test_rounds.pytestmark, pytest.mark.costly]
+pytestmark = test_rounds.pytestmark
 
 STOPPING = Script(stops_early=True, keeps_best=True)
 SITE = 1  # alone, its best round is the second, and it stops after the fourth

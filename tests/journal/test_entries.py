@@ -36,7 +36,6 @@ def uses() -> list[tuple[str, str, str]]:
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_source_uses_the_declared_names_and_no_others() -> None:
     used = {entry for module, _, entry in uses() if not (entry == "name" and module in PASSED_ON)}

@@ -209,7 +209,6 @@ def test_the_file_of_a_job_is_rotated(tmp_path):
     assert earlier(tmp_path) and sent_totals(tmp_path)[0].bytes == 150
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_group_keeps_the_lines_of_all_steps_over_a_restart(tmp_path):
     async def program(group, number):

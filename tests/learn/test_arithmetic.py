@@ -19,7 +19,6 @@ print(torch.get_num_threads())
 """
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("known", ["", full("AVX2")])
 def test_products_do_not_depend_on_where_in_memory_they_are(known: str) -> None:
     environment = {name: value for name, value in os.environ.items() if name not in ("MKL_CBWR", "OMP_NUM_THREADS")}

@@ -41,7 +41,6 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "course", sweep(ALGORITHMS, ["server", "gossip", "personal with state", "asynchronous gossip"])

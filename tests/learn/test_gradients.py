@@ -282,7 +282,6 @@ def large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
     fused._found.cache_clear()
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("large-0-auto")
 @pytest.mark.parametrize("tier", ["auto", "plain", "functional"])
 @pytest.mark.parametrize("group", sweep(range(4), [0]))

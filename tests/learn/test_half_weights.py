@@ -42,7 +42,6 @@ def distance(found: Tensor, expected: Tensor) -> float:
     return float((found - expected).norm() / expected.norm())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("dtype", "norm"), [("bfloat16", "BatchNorm1d"), ("float16", "LayerNorm")])
 def test_small_steps_are_kept(form: str, dtype: str, norm: str) -> None:
@@ -72,7 +71,6 @@ def test_a_contrastive_course_takes_half_weights() -> None:
     assert progress(setup_of("casts", "bfloat16", {"task": "contrastive", "augment": ["noise"]})).any()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("form", ["whole", "adapter"])
 def test_a_run_loads_and_predicts(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

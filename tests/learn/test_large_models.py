@@ -72,7 +72,6 @@ sys.exit(large.main())
 """
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded

@@ -106,7 +106,6 @@ class Augmented(torch.utils.data.Dataset):
         return at + torch.rand(())
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_round_with_persistent_workers_does_not_depend_on_the_rounds_before() -> None:

@@ -89,7 +89,6 @@ async def visitor(patience_seconds: float = 600) -> AsyncIterator[Visitor]:
         await listener.close()
 
 
-@pytest.mark.costly
 async def test_nothing_is_unpacked() -> None:
     """A deflate bomb: 200 MB of zeros in 200 kB. Compression was offered and not agreed upon."""
     press = zlib.compressobj(9, wbits=-15)
@@ -110,7 +109,6 @@ async def test_a_million_pieces_of_a_message_are_no_more_than_its_bytes() -> Non
         assert isinstance((await stranger.refusal()).__cause__, OversizeError)
 
 
-@pytest.mark.costly
 async def test_pieces_without_anything_in_them_do_not_go_on_for_ever() -> None:
     async with visitor(patience_seconds=0.2) as stranger:
         with pytest.raises(ConnectionError):

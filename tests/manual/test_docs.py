@@ -184,7 +184,6 @@ REPLACED = {
 """Older words, and the words of the glossary that replace them."""
 
 
-@pytest.mark.costly
 def test_pages_use_the_words_of_the_glossary() -> None:
     """Code keeps its spelling: names in code type, and keys such as `course.coordinator` in examples."""
     texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page.name != "glossary.md"}

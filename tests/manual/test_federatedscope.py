@@ -20,7 +20,6 @@ COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`
 SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"], "audit": ["--rounds", "2"]}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("feature", COMMANDS)

@@ -22,13 +22,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).write_text(text)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("line", COMMANDS)
 def test_a_command_runs(line: str) -> None:
     assert main(shlex.split(line)) == 0
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_the_ring_ends_with_one_model_although_a_host_is_killed(tmp_path: Path) -> None:
     assert main(["key", "network.key"]) == 0

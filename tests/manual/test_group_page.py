@@ -58,7 +58,6 @@ def test_the_first_program_pools_an_accuracy(monkeypatch: pytest.MonkeyPatch) ->
     assert on_this_host(monkeypatch, lambda number: page()["pooled_accuracy"](number, 4)) == [0.25] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.MonkeyPatch) -> None:
     def script(number: int) -> Any:
@@ -74,7 +73,6 @@ def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.M
     assert on_this_host(monkeypatch, script) == [(True, -3 * (2 * 6 + 3 * 12) / 6, [0, 50, 100])] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_the_loop_of_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
     names = {"p2pfl": p2pfl, "model": tied_model(), "train": lambda model, data: adding(1.0)(model), "load": range}
@@ -92,7 +90,6 @@ def test_a_tree_is_trained_by_assignment(monkeypatch: pytest.MonkeyPatch) -> Non
     assert on_this_host(monkeypatch, script, count=1) == [(100.0,)]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_the_loops_for_slow_links_train(monkeypatch: pytest.MonkeyPatch) -> None:
     def script(number: int) -> Any:
@@ -116,7 +113,6 @@ async def test_two_trees_of_one_shape_stay_apart() -> None:
     assert await Hosts(1, masked=False).run(program) == [(50.0, -100.0)]
 
 
-@pytest.mark.costly
 async def test_the_loop_goes_on_after_a_lost_sum() -> None:
     async def program(group: Any, number: int) -> Any:
         async def lost_once(tree: Any, weight: float) -> Any:

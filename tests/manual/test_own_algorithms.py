@@ -11,7 +11,7 @@ import p2pfl
 from p2pfl.errors import ConfigError
 from tests.manual.test_docs import blocks
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 
 ROUNDS, STEPS, LR = 6, 3, 0.07  # not the default rate, which a script never sees
 EQUAL, UNEQUAL = (12,) * 5, (5, 60, 10, 30, 8)

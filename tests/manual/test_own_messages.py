@@ -35,7 +35,6 @@ def report(run: str) -> dict:
     return json.loads(Path("runs", run, "report.json").read_text())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "is_common"), [("STAR", True), ("RING", False)])
 def test_a_resumed_run_ends_as_a_whole_one(name: str, is_common: bool, capsys: pytest.CaptureFixture[str]) -> None:
     assert simulated(name, "--course.rounds 4 --run whole") == 0

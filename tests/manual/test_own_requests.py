@@ -56,7 +56,6 @@ def test_it_equals_a_loop_and_sends_no_plain_update(tmp_path, caplog):
     assert run.senders(Masked) and not run.senders(Update) and not caplog.text
 
 
-@pytest.mark.costly
 def test_a_simulation_reports_no_epsilon(tmp_path):
     noise = {"privacy": {"mode": "ldp", "epsilon": 5.0}}
     setup = prepare(from_mapping({"course": {"name": written(tmp_path), "rounds": 1}, **TABLES, **noise}))
@@ -71,7 +70,6 @@ def test_a_server_that_trains_answers_too(tmp_path):
     torch.testing.assert_close(run.outcome.params, asyncio.run(by_hand([range(9)] * 3, server_trains=True)))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "course"),
     [
@@ -96,7 +94,6 @@ def test_an_elected_leader_is_refused(tmp_path):
         tapped(written(tmp_path), coordinator="peers")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_hosts_equal_the_simulation(tmp_path):
     name = written(tmp_path)

@@ -15,7 +15,7 @@ from p2pfl.cli.main import main
 from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, free_addresses
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 PAGE = "docs/tutorials/paper.md"
 MINE, TABLE = blocks(PAGE, "python")
 COURSE, ON_HOSTS = blocks(PAGE, "toml")

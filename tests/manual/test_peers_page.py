@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/course.md").read_text("utf-8").partition("## Among peers")[2]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_the_same_command_gives_each_host_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

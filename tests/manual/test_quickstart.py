@@ -122,7 +122,6 @@ def kinds_sent(site: Terminal) -> set[Reveals]:
     return {Reveals(orjson.loads(line)["what"]) for line in lines}
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     [sample] = commands(SERVER, "sample")
@@ -146,7 +145,6 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     assert (last.folder / run / "export/model.onnx").exists()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
     terminals = prepared(TREES, commands(TREES, "sample"), tmp_path)
@@ -174,7 +172,6 @@ def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
     assert kept and not any(invitation.encode() in content for content in kept)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_a_site_that_has_not_accepted_single_rows_sends_nothing(tmp_path: Path) -> None:
     hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))

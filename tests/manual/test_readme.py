@@ -10,7 +10,6 @@ from tests.manual import ways_in
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.preloaded
 @pytest.mark.parametrize(

@@ -14,10 +14,10 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port
-from tests.examples.forks import GROUP
 from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, commands
 from tests.peer_protocol.members import all_of
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
@@ -64,7 +64,6 @@ def start() -> Iterator[Start]:
 # -- your PyTorch model ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
 def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
@@ -77,7 +76,6 @@ def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable,
     assert (len(found), len(set(found))) == (4, hashes)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.preloaded
 @pytest.mark.parametrize("line", commands((ROOT / MODEL).read_text("utf-8").partition("## Try it")[2])[:4])
@@ -100,10 +98,9 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
     assert await all_of(*map(host, "abc")) == [3] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
-@pytest.mark.preloaded(*GROUP, "tests.examples.exec_in_place")
+@all_forked
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
     program = blocks(MODEL, "python")[0]
@@ -161,14 +158,12 @@ async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixtu
 # -- simulate and compare ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 def test_the_commands_simulate_and_compare(capsys: pytest.CaptureFixture[str]) -> None:
     for arguments in command_lines(SIMULATE, "p2pfl"):
         assert main(arguments) == 0
     assert "reaches 0.9" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")

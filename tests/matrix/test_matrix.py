@@ -45,7 +45,6 @@ def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
 
 
 class TestInASimulation:
-    @pytest.mark.costly
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name) | {"rounds": 6})  # here the node is lost at once after the first
@@ -63,7 +62,6 @@ class TestOverLinksInMemory:
         found = in_memory(setup, lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @pytest.mark.costly
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_resumed_in_the_middle(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS), pause=PAUSE))
@@ -71,13 +69,11 @@ class TestOverLinksInMemory:
 
 @pytest.mark.sockets(patient=True)
 class TestBetweenProcesses:
-    @pytest.mark.costly
     @pytest.mark.parametrize("name", sweep(sorted(ALGORITHMS.keys() - WAITING), ["dpsgd", "fedbuff"]))
     async def test_plain(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=ROUNDS), tmp_path)
         await asyncio.to_thread(agrees, name, found)  # the simulation has a loop of its own
 
-    @pytest.mark.costly
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "pushsum"]))
     async def test_a_node_is_lost(self, name, tmp_path: Path):
         setup = prepared(name, **tolerant(name))
@@ -85,7 +81,6 @@ class TestBetweenProcesses:
         found = await on_hosts(setup, tmp_path, lost=lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @pytest.mark.costly(but=["scaffold"])
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["scaffold", "choco", "vertical-logistic"]))
     async def test_resumed_in_the_middle(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=MANY), tmp_path, again=0)

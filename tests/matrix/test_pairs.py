@@ -56,7 +56,6 @@ def has_trace(name, other):
             return not (events - earlier).isdisjoint(kinds.split())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("pair", sweep(PAIRS, PAIRS[::12]), ids=" + ".join)
 def test_a_pair_works_or_is_refused(pair):
     """The manual's grid says which of the two, and tests/manual/test_docs.py fails if that changes."""
@@ -72,7 +71,6 @@ def test_a_pair_works_or_is_refused(pair):
         assert tables(name, other) == tables(other) or has_trace(name, other), f"{name} is ignored"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("pair", sweep(PEER_PAIRS, USUAL_AMONG_PEERS), ids=" + ".join)
 def test_among_peers_a_pair_outlasts_a_death_or_is_refused(pair, tmp_path):
     try:
@@ -105,7 +103,6 @@ def is_refused_among_peers(pair):
     return any(refusal(*two) for two in combinations(names, 2) if tables(*two))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(FEATURES, ["distributed noise"]))
 def test_a_trace_is_no_chance(name):
     again, (first, _) = p2pfl.simulate(tables(name)), run(name)

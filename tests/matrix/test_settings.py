@@ -122,7 +122,6 @@ def faults(kind, is_thorough):
             yield f"{name} {'acts' if is_idle else 'is ignored'}{' with others' * (before != KINDS[kind])}"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_thorough", [False, full(True)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_setting_takes_effect_or_the_user_is_told(kind, is_thorough, folder, monkeypatch):

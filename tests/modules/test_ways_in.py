@@ -104,7 +104,6 @@ def simulated(wrapper):
 WAYS = {"rounds": in_rounds, "star": in_rounds, "transformers": in_transformers, "lightning": in_lightning}
 
 
-@pytest.mark.costly(but=["course-all at once"])
 @pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", [name for name in WRAPPERS if name != "bare"])

@@ -47,7 +47,6 @@ def lan() -> Iterator[Lan]:
         yield Lan(stack)
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*NODE)
 def test_only_nodes_with_the_key_and_the_option_meet_and_strangers_learn_nothing(lan: Lan) -> None:
     stranger = lan.start(1, "stranger")
@@ -66,7 +65,6 @@ def test_only_nodes_with_the_key_and_the_option_meet_and_strangers_learn_nothing
         assert secret not in (sent := bytes.fromhex(seen.bytes)) and secret.hex().encode() not in sent
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*NODE)
 def test_a_repeated_announcement_is_not_dialled_and_a_new_session_has_a_new_name(lan: Lan) -> None:
     stranger, member = lan.start(1, "stranger"), lan.start(2, "node", "open", "ours", "on")

@@ -37,7 +37,6 @@ def packets_between(net: Internet) -> int:
     return int(re.findall(r"packets (\d+)", net.run("core", "nft list ruleset"))[0])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "routers",
     [
@@ -64,7 +63,6 @@ def test_a_direct_link_takes_over_and_outlives_the_relay(net: Internet, routers:
     nothing_is_lost(a, b)
 
 
-@pytest.mark.costly
 def test_a_symmetric_nat_stays_relayed(net: Internet) -> None:
     net.rule("core", "filter", "forward", f"{BETWEEN} counter")
     _, a, b = net.node(0), net.node(1, "keeps ports"), net.node(2, "symmetric")
@@ -73,7 +71,6 @@ def test_a_symmetric_nat_stays_relayed(net: Internet) -> None:
     assert a.state().routes == b.state().routes == ["relayed"]
 
 
-@pytest.mark.costly
 def test_no_packet_goes_to_or_from_a_node_without_hole_punching(net: Internet) -> None:
     net.rule("core", "filter", "forward", f"{BETWEEN} counter")
     _, a, b = net.node(0), net.node(1, "keeps ports"), net.node(2, "keeps ports", settings={"hole_punching": False})
@@ -81,7 +78,6 @@ def test_no_packet_goes_to_or_from_a_node_without_hole_punching(net: Internet) -
     assert packets_between(net) == 0
 
 
-@pytest.mark.costly
 def test_a_direct_link_is_renewed(net: Internet) -> None:
     net.node(0)
     a, b = (net.node(seat, "keeps ports", limits={"renew_seconds": 12}) for seat in (1, 2))
@@ -89,7 +85,6 @@ def test_a_direct_link_is_renewed(net: Internet) -> None:
     nothing_is_lost(a, b)
 
 
-@pytest.mark.costly
 def test_hosts_with_unknown_names_need_no_relay(net: Internet) -> None:
     hub = net.node(0, settings={"relay": False})
     a, b = (net.node(seat, listen="0.0.0.0:7701") for seat in (1, 2))
@@ -99,7 +94,6 @@ def test_hosts_with_unknown_names_need_no_relay(net: Internet) -> None:
     nothing_is_lost(a, b)
 
 
-@pytest.mark.costly
 def test_a_forwarded_port_is_learned_and_an_advertised_address_stays(net: Internet) -> None:
     hub = net.node(0, "keeps ports")
     net.rule("site0", "nat", "prerouting", "iifname wan tcp dport 7700 dnat to 10.0.0.2")
@@ -129,7 +123,6 @@ def test_gossip_goes_on_when_the_first_host_leaves(
     second.wait_for('PeerLost(?>.*?"participants": ?2){10}')
 
 
-@pytest.mark.costly
 def test_an_address_behind_a_router_is_announced_once_a_peer_behind_it_has_reached_it(net: Internet) -> None:
     hub, a = net.node(0), net.node(1, "symmetric", listen="0.0.0.0:7701")
     hub.until(lambda state: state.addresses == ["ws://198.18.0.2:7700/p2pfl/v1"])
@@ -140,7 +133,6 @@ def test_an_address_behind_a_router_is_announced_once_a_peer_behind_it_has_reach
     nothing_is_lost(a, b)
 
 
-@pytest.mark.costly
 def test_a_node_on_all_interfaces_is_reached_over_ipv6() -> None:
     with ExitStack() as stack:
         net = Internet(stack, ipv6=True)

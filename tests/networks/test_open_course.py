@@ -72,7 +72,6 @@ class Site(LoggedHost):
         return list(map(json.loads, file.read_text().splitlines() if name.endswith("l") else [file.read_text()]))
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*NODE)
 def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     NetworkKey.generate().save(tmp_path / "network.key")

@@ -25,7 +25,6 @@ def net() -> Iterator[Internet]:
         yield Internet(stack)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", COURSES)
 @pytest.mark.preloaded(*NODE)
 def test_a_course_needs_no_public_node(net: Internet, tmp_path: Path, kind: str) -> None:

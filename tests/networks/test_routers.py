@@ -71,7 +71,6 @@ def seconds_until_three(count: Callable[[Peer], int], peers: list[Peer]) -> floa
     return time.monotonic() - began
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("elected", "ipv6"), [full(False, False), (True, True), full(False, True), full(True, False)])
 @pytest.mark.preloaded(*NODE)
 def test_six_peers_behind_four_routers_outlive_a_relay(

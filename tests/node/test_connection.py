@@ -303,7 +303,6 @@ async def test_an_unknown_request_is_answered_and_forgiven() -> None:
 MANY = [10**15] * 16_000  # more bytes than the head of a packet may have
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_what_the_link_does_not_take_costs_no_place() -> None:
     class Numbers(Request[Pong]):

@@ -140,7 +140,6 @@ async def served(app: Any, port: int = 0) -> AsyncIterator[tuple[str, Callable[[
             await stop()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("make", APPLICATIONS)

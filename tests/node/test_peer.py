@@ -242,7 +242,6 @@ async def test_who_has_said_goodbye_is_heard_until_its_link_closes() -> None:
 # -- bans --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_who_is_banned_has_no_link_and_gets_none_for_a_day() -> None:
     network = MemoryNetwork()

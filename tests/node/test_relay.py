@@ -723,7 +723,6 @@ def host(*roles: object, **options: Any) -> Node:
     return Node(*roles, transport=WebSocketTransport(Identity.generate(), trust=Open()), **options)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 async def test_three_hosts_of_which_one_listens() -> None:

@@ -252,7 +252,6 @@ async def after_turns(work: Coroutine[Any, Any, None], turns: int, *, again: boo
     return early or turned < turns
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("again", [False, True])
 async def test_cancellation_at_every_turn_of_the_loop_leaves_nothing(again: bool) -> None:

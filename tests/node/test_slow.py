@@ -24,7 +24,6 @@ class Scales:
         return Size(len(ask.text))
 
 
-@pytest.mark.costly
 async def test_what_comes_slower_than_one_message_in_the_time_of_a_silence_is_none() -> None:
     """200 kB at 200 kB/s, in two messages, while half a second without a byte is a silence."""
     settings = NodeSettings(SessionLimits(silence_seconds=0.5))

@@ -68,7 +68,6 @@ async def with_a_death(folder, victim, tag):
     assert sizes == {0: 4, 1: 4, 2: 4}
 
 
-@pytest.mark.costly(but=["group/keys-0"])
 @pytest.mark.parametrize("victim", [0, full(1), DEMANDER])
 @pytest.mark.parametrize("tag", ["group/keys", "Mask", "Masked", "Seeds"])
 def test_a_death_within_a_sum_only_delays_it(tmp_path, victim, tag):

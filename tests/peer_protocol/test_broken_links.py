@@ -88,7 +88,6 @@ async def test_a_site_that_has_missed_a_sum_has_the_time_to_link_again():
     assert sorted(await hosts.run(program, 3000)) == [[True, False, True], *[[True] * 3] * 3]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_the_next_connection_continues_a_transfer():
     """Each cut comes late in a transfer of 4 MB: of the first model, of an update's slice, and of a sum's slice."""

@@ -51,7 +51,6 @@ async def test_a_member_that_was_cut_off_is_told_so(victim):
 
 
 @consenting
-@pytest.mark.costly
 @both_ways
 async def test_the_closing_line_and_the_status_tell_the_truth_after_kills(way, tmp_path):
     sites = Sites(Hosts(4, tmp_path), 7, way=way)

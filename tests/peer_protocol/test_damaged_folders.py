@@ -45,7 +45,6 @@ def damage(hosts, pattern, harm):
     return hosts.folder / "1"
 
 
-@pytest.mark.costly(but=["seat-delete"])
 @each_harm
 @pytest.mark.parametrize("name", ["seat", "vote", "secagg"])
 async def test_a_lost_promise_stops_the_member_until_it_joins_as_a_new_one(name, harm, hosts):

@@ -34,7 +34,6 @@ class Steps:
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("run", [full(""), "first"])
 async def test_members_restart_when_no_founder_is_left(run, tmp_path):
     hosts = Hosts(3, tmp_path, run=run)
@@ -73,7 +72,6 @@ async def test_a_damaged_file_of_addresses_is_named_and_replaced(tmp_path, caplo
 
 
 @consenting
-@pytest.mark.costly
 async def test_a_host_that_is_long_gone_is_not_dialled_until_the_group_needs_it(tmp_path):
     hosts = Hosts(4, tmp_path)
     dials = counted_dials(hosts.network)

@@ -14,7 +14,6 @@ MEAN = None
 LOSS, ACCURACY, NAMED = (2.0, ""), (0.5, ""), (0.5, "accuracy")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("masked", [True, False])
 async def test_single_numbers_are_pooled_whatever_their_types(masked):
     async def pool(group, number):
@@ -141,7 +140,6 @@ async def test_the_others_wait_for_a_site_with_swapped_calls_until_it_is_mended(
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("pools_first", [True, False])
 async def test_hosts_that_restart_one_by_one_with_another_model_all_learn_that(pools_first, tmp_path):
     async def script(group, number):

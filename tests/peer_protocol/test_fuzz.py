@@ -25,13 +25,11 @@ ABSENCES_IN_CI = (1, 15, 22, 24)
 ENDLESS_IN_CI = (0, 1, 2, 9)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*IN_CI, *range(100), 367]), IN_CI))
 async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*CHANGES_IN_CI, *range(SEEDS)]), CHANGES_IN_CI))
 async def test_a_run_keeps_its_indexes_and_one_past_through_changes(seed, tmp_path):
     await try_changes(seed, tmp_path)
@@ -42,7 +40,6 @@ async def test_no_sums_show_a_site_without_consent_and_the_run_ends_once_all_are
     await try_absences(seed, tmp_path)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(100), ENDLESS_IN_CI))
 async def test_an_endless_loop_has_true_means_and_goes_on_after_any_faults(seed, tmp_path):
     await try_endless(seed, tmp_path)

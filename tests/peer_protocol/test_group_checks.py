@@ -202,7 +202,6 @@ async def test_no_part_of_a_recipe_is_taken_on_trust(monkeypatch, change, names)
     assert {event.names for event in hosts.told(StateDiffers)} == {names}
 
 
-@pytest.mark.costly(but=["last_bit"])
 @pytest.mark.parametrize(
     "change", [last_bit, other_session, stranger, version, call, tally, no_tally, stored_result, start]
 )

@@ -45,7 +45,6 @@ def counting(steps, seen=None):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
@@ -83,7 +82,6 @@ async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
 
 
 @consenting
-@pytest.mark.costly
 async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_calls():
     async def program(group, number):
         model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
@@ -158,7 +156,6 @@ async def test_one_host_reads_its_finished_run_alone_but_not_an_interrupted_one(
     await hosts.kill(1)
 
 
-@pytest.mark.costly
 async def test_a_node_that_keeps_its_identity_but_loses_its_folder_gets_a_new_seat(tmp_path):
     hosts = Hosts(3, tmp_path)
     seen = []
@@ -195,7 +192,6 @@ async def adding(group, number):
 
 
 @consenting
-@pytest.mark.costly(but=["MaskedSum-_mask-False-5-True"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize("count", [4, 5])
@@ -389,7 +385,6 @@ async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(8), [1, 4]))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)

@@ -29,7 +29,6 @@ def without_the_collector():
     gc.enable()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("way", ["sliced", "whole", "plain"])
 async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result(way, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if way == "sliced" else 10**9)

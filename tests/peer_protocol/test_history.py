@@ -108,7 +108,6 @@ async def test_a_program_without_rounds_has_each_step(tmp_path):
     ]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("step", [5, 6, full(7)], ids=["before the mean", "after the mean", "after the loss"])
 async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, step):
     hosts = Hosts(3, tmp_path)
@@ -130,7 +129,6 @@ async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, 
 
 
 @consenting
-@pytest.mark.costly
 async def test_a_member_that_was_away_has_a_gap_and_the_others_say_who_was_counted(tmp_path):
     hosts = Hosts(4, tmp_path)
     for number in range(4):

@@ -123,7 +123,6 @@ async def test_a_restart_is_waited_out(tmp_path):
 
 
 @consenting
-@pytest.mark.costly
 async def test_a_lost_host_is_given_up_after_ten_minutes_and_not_awaited_again_after_a_restart(tmp_path):
     hosts = Hosts(3, tmp_path)
     start_with_an_unlisted_member(hosts, adding(5), peers=hosts.addresses)
@@ -191,7 +190,6 @@ async def test_sets_of_unlisted_members_give_only_two_blurs(monkeypatch):
 
 
 @consenting
-@pytest.mark.costly(but=["hangs"])
 @pytest.mark.parametrize("reason", ["stays out", "has no weight", "hangs", "has no seat"])
 async def test_a_listed_host_that_answers_never_counts_as_lost(reason):
     async def program(group, number):

@@ -17,7 +17,6 @@ from tests.benchmarks.large_steps import joining_and_step
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.costly
 def test_twice_the_members_need_four_times_the_signature_checks_and_bytes(monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1000)
     monkeypatch.setattr("p2pfl.node.informants.INFORMANTS", 2)
@@ -46,7 +45,6 @@ def calls_in_a_run(members: int, topology: str, *methods: tuple[type, str]) -> C
     return calls
 
 
-@pytest.mark.costly
 def test_the_start_and_the_end_of_peers_grow_no_faster_than_their_links(monkeypatch):
     monkeypatch.setattr("p2pfl.consensus.host_list._FEW_HOSTS", 2)
     monkeypatch.setattr("p2pfl.node.informants.INFORMANTS", 2)
@@ -58,7 +56,6 @@ def test_the_start_and_the_end_of_peers_grow_no_faster_than_their_links(monkeypa
         assert 0 < large[name] <= most * 12**2, name
 
 
-@pytest.mark.costly
 def test_the_sites_of_a_star_do_not_count_all_seats_after_each_change():
     small, large = (calls_in_a_run(sites, "star", (ContributorLog, "server_of")) for sites in (4, 8))
     assert 0 < large["server_of"] <= 2.5 * small["server_of"]

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 each_way = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 
 
-@pytest.mark.costly(but=["1_0-masked"])
 @each_way
 @pytest.mark.parametrize("value", [np.float16(30000), np.int8(50), np.full(70_000, 30000, np.float16)], ids=np.size)
 async def test_a_sum_that_overflows_is_invalid_and_the_group_goes_on(value, masked):

@@ -132,7 +132,6 @@ class Folds:
 # -- the others are in a later run -------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["named"])
 @pytest.mark.parametrize("names", [("a", "b"), ("", "b"), ("a", "")], ids=["named", "from-unnamed", "to-unnamed"])
 async def test_a_site_that_restarts_after_the_end_gets_it_and_joins_the_next_run(names, tmp_path):
     folds = Folds(tmp_path, names)
@@ -152,7 +151,6 @@ async def test_a_site_that_restarts_after_the_end_gets_it_and_joins_the_next_run
     assert not [event for event in folds.hosts.told(HostLeftOut) if "host3" not in str(event)]
 
 
-@pytest.mark.costly
 async def test_a_site_that_was_only_cut_off_ends_its_loop_with_one_holder(tmp_path):
     """The others have left by `break`, so the state does not say that the round of this site will have no mean."""
     folds = Folds(tmp_path, ["a"], count=5)
@@ -183,7 +181,6 @@ async def test_a_site_that_is_merely_ahead_sees_a_slower_one_elsewhere_and_waits
     assert not folds.hosts.told(Note | EndNotTaken)
 
 
-@pytest.mark.costly
 async def test_the_groups_on_one_node_answer_for_all_their_folders_whichever_leaves_first(tmp_path):
     folds = Folds(tmp_path, ["a"])
     await folds.finish_without_late()
@@ -198,7 +195,6 @@ async def test_the_groups_on_one_node_answer_for_all_their_folders_whichever_lea
     folds.assert_same()
 
 
-@pytest.mark.costly
 async def test_a_node_answers_for_all_of_many_runs(tmp_path):
     folds = Folds(tmp_path, [f"fold-{number}" for number in range(20)], masked=False)
     folds.rounds = 2
@@ -211,7 +207,6 @@ async def test_a_node_answers_for_all_of_many_runs(tmp_path):
 # -- all others have exited --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["0"])
 @pytest.mark.parametrize("holder", [0, 1, 2])
 async def test_any_one_script_gives_a_late_site_all_folds_although_that_pauses_between_them(holder, tmp_path):
     folds = Folds(tmp_path, ["a", "b", "c"])
@@ -236,7 +231,6 @@ async def test_any_one_script_gives_a_late_site_all_folds_although_that_pauses_b
     assert not folds.hosts.told(HostLeftOut)
 
 
-@pytest.mark.costly
 async def test_a_copy_of_a_whole_run_is_exported_read_alone_and_handed_on(tmp_path):
     folds = Folds(tmp_path, count=5)
     folds.start(0, 1, 2)
@@ -260,7 +254,6 @@ async def test_a_copy_of_a_whole_run_is_exported_read_alone_and_handed_on(tmp_pa
     folds.assert_same(number=4)
 
 
-@pytest.mark.costly
 async def test_a_holder_gives_up_a_silent_site_and_without_one_it_does_not_stay(tmp_path):
     folds = Folds(tmp_path)
     await folds.finish_without_late()
@@ -276,7 +269,6 @@ async def test_a_holder_gives_up_a_silent_site_and_without_one_it_does_not_stay(
     assert 580 < now() - began < 640
 
 
-@pytest.mark.costly
 async def test_a_holder_with_an_unfinished_run_goes_there_at_once(tmp_path):
     folds = Folds(tmp_path)
     folds.start(0, 1, 2, 3)
@@ -290,7 +282,6 @@ async def test_a_holder_with_an_unfinished_run_goes_there_at_once(tmp_path):
     folds.assert_same("a")
 
 
-@pytest.mark.costly
 async def test_so_does_one_that_has_left_its_newest_run_alone(tmp_path):
     folds = Folds(tmp_path)
     await folds.finish_without_late()
@@ -302,7 +293,6 @@ async def test_so_does_one_that_has_left_its_newest_run_alone(tmp_path):
     folds.assert_same("a")
 
 
-@pytest.mark.costly
 async def test_a_holder_does_not_stay_for_a_site_that_has_the_later_runs_already(tmp_path):
     folds = Folds(tmp_path)
     folds.start(0, 1, 2, 3)
@@ -320,7 +310,6 @@ async def test_a_holder_does_not_stay_for_a_site_that_has_the_later_runs_already
 # -- runs that are not over --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["run"])
 @pytest.mark.parametrize("missed", ["end", "run"])
 async def test_a_run_goes_on_with_more_rounds_after_a_site_has_caught_up(missed, tmp_path):
     folds = Folds(tmp_path, ["a"])
@@ -340,7 +329,6 @@ async def test_a_run_goes_on_with_more_rounds_after_a_site_has_caught_up(missed,
     assert not folds.abandoned
 
 
-@pytest.mark.costly
 async def test_an_earlier_end_does_not_stop_a_site_that_is_in_further_rounds(tmp_path):
     folds = Folds(tmp_path, ["a"])
     await folds.finish_without_late()
@@ -354,7 +342,6 @@ async def test_an_earlier_end_does_not_stop_a_site_that_is_in_further_rounds(tmp
     assert folds.results[LATE, "a"].trained == [3, 4, 5]
 
 
-@pytest.mark.costly
 async def test_a_host_with_a_new_identity_keeps_the_index_of_its_address_when_the_run_goes_on(tmp_path):
     folds = Folds(tmp_path, ["a"])
     folds.start(0, 1, 2, 3)
@@ -371,7 +358,6 @@ async def test_a_host_with_a_new_identity_keeps_the_index_of_its_address_when_th
     assert folds.results[LATE, "a"].trained == [3]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_cut_off", [False, True], ids=["linked", "cut-off"])
 async def test_a_site_that_has_left_alone_has_not_ended_the_run_for_others(is_cut_off, tmp_path):
     folds = Folds(tmp_path, count=5)
@@ -402,7 +388,6 @@ async def test_a_site_that_has_left_alone_has_not_ended_the_run_for_others(is_cu
     assert folds.results[LATE, "a"].trained == [1, 2]
 
 
-@pytest.mark.costly(but=["founder"])
 @pytest.mark.parametrize(("late", "has_run"), [(0, True), (2, True), (2, False)], ids=["founder", "follower", "new"])
 async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_too(late, has_run, tmp_path):
     folds = Folds(tmp_path, count=3)
@@ -438,7 +423,6 @@ async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_to
     assert folds.results[late, "b"].counts == [60] * 3
 
 
-@pytest.mark.costly
 async def test_survivors_replace_a_run_although_a_holder_shows_its_end(tmp_path):
     folds = Folds(tmp_path, ["a"], count=5)
     folds.start(0, 1, 2, 4)
@@ -471,7 +455,6 @@ async def test_hosts_that_have_lost_their_folders_found_no_rival_even_as_a_major
         assert not folds.results[number, "a"].trained
 
 
-@pytest.mark.costly
 async def test_a_site_that_cannot_be_dialled_is_known_by_its_address_in_another_run(tmp_path):
     folds = Folds(tmp_path)
     await folds.finish_without_late()
@@ -526,7 +509,6 @@ async def test_a_forged_certificate_is_refused_and_an_honest_holder_mends_that(n
     folds.assert_same(name)
 
 
-@pytest.mark.costly
 async def test_an_end_that_its_site_has_gone_beyond_is_not_shown(tmp_path):
     folds = Folds(tmp_path, ["a"])
     await folds.finish_without_late()

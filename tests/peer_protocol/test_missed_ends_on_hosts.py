@@ -17,7 +17,7 @@ from p2pfl.node.credentials.invitation import RELAY_KEY, relay_key
 from tests.peer_protocol.members import all_of, until
 from tests.peer_protocol.test_own_node import addresses, key  # noqa: F401 - a fixture
 
-pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.costly]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 async def test_a_site_without_a_port_gets_a_run_through_a_relay(key, tmp_path, monkeypatch):  # noqa: F811

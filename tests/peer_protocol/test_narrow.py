@@ -23,7 +23,6 @@ def error_of(found, exact):
     return np.linalg.norm(found - exact) / np.linalg.norm(exact)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("bits", "most_sent", "most_error"), [full(16, 24.5, 0.002), (8, 12.5, 0.12), (4, 6.5, 1.3)])
 def test_four_members_send_one_and_a_half_times_the_bits(bits, most_sent, most_error):
     size = 3_000_000

@@ -182,7 +182,6 @@ def aiohttp_service(node, entered):
     return app
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("run", ["", "first"])
 @pytest.mark.parametrize("service", [fastapi_service, aiohttp_service])

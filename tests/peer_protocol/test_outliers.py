@@ -149,7 +149,6 @@ def fitted(model, number, round, _):
 
 
 @consenting
-@pytest.mark.costly(but=["True-sparse-weights0-options0"])
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     ("step", "weights", "options"),
@@ -179,7 +178,6 @@ async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, o
 
 
 @consenting
-@pytest.mark.costly(but=["masked-variance"])
 @pytest.mark.smoke
 @pytest.mark.parametrize(("way", "accident"), list(pairings(list(PARTS))))
 async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, accident):
@@ -207,7 +205,6 @@ async def test_with_overlap_the_outlier_adds_no_zeros_after_it_has_loaded_the_wh
 
 
 @consenting
-@pytest.mark.costly(but=["whole"])
 @pytest.mark.parametrize("road", ["whole", "sliced", "spread"])
 async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if road == "sliced" else math.inf)
@@ -290,7 +287,6 @@ async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away(
 
 
 @consenting
-@pytest.mark.costly
 async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_out():
     hosts = Hosts(3, patience=math.inf)
     program = script({(1, round): "rate" for round in range(3, 5)}, 5, outliers="skip")

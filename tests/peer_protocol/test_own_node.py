@@ -157,7 +157,6 @@ async def test_a_wrong_key_is_named(key, tmp_path, caplog):
     await warned(caplog, [f"no link to {peers[0]}", "network key"], *members)
 
 
-@pytest.mark.costly
 async def test_a_member_that_blocks_its_event_loop_is_waited_for():
     hosts = addresses(4)
 

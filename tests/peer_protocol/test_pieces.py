@@ -108,7 +108,6 @@ def number_of(node):
     return int(node.name.removeprefix("host"))
 
 
-@pytest.mark.costly
 async def test_a_member_holds_one_buffer_beside_its_model_and_the_common_state(monkeypatch, discarded, remade):
     def note():
         models.append(tracemalloc.get_traced_memory()[0] / (4 * weights) / MEMBERS)
@@ -327,7 +326,6 @@ def test_a_piece_is_short_and_within_its_slice(start, stop):
         FetchPiece(Slice(0, "00", 10, 10**7), start, stop)
 
 
-@pytest.mark.costly
 async def test_members_on_several_threads_give_up_each_word_once_and_hash_each_slice_once(monkeypatch, discarded):
     async def counted(vector):
         hashed.append(len(vector))

@@ -53,7 +53,6 @@ def is_odd(group, leads):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_result(leads):
     program = Counting(20, lambda group, _: 70.5 if group.step == 3 and is_odd(group, leads) else 1.0)
@@ -125,7 +124,6 @@ async def test_a_healthy_group_leaves_nobody_out_and_keeps_its_leader(count, sec
 
 
 @consenting
-@pytest.mark.costly
 async def test_a_member_that_has_become_much_slower_contributes_again():
     program = Counting(32, lambda group, number: 100.0 if number == 3 and group.step >= 2 else 5.0)
     await Hosts(4).run(program, 3000)
@@ -134,7 +132,6 @@ async def test_a_member_that_has_become_much_slower_contributes_again():
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("leads", [full(True), False])
 async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fifths_of_their_steps(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # as in a group's own node, so that no link ends by itself

@@ -125,7 +125,6 @@ async def test_a_loop_with_a_count_outlasts_a_short_spell_and_ends_at_all_sites_
     assert 60 < now() - began < 200
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("leavers", [[0, 1], [1, 2, 3], ALL])
 async def test_an_endless_loop_waits_for_sites_that_have_left_in_order(tmp_path, leavers):
     run = Service(hosts := Hosts(4, tmp_path, may_be_left_out=True))
@@ -153,7 +152,6 @@ async def test_a_site_that_the_others_would_not_hide_sits_out_and_is_told_once()
     assert "unequal_sums" in str(warning)
 
 
-@pytest.mark.costly
 async def test_sites_join_retire_and_restart_without_a_warning(tmp_path):
     run = Service(hosts := Hosts(4, tmp_path, may_be_left_out=True))
     await run.further(2)

@@ -134,7 +134,6 @@ sizes = pytest.mark.parametrize("count", [3, 5])
 victims = pytest.mark.parametrize("victim", ["leader", "member"])
 
 
-@pytest.mark.costly(but=["reset-mean-leader-3"])
 @pytest.mark.pairings
 @sizes
 @victims
@@ -144,7 +143,6 @@ async def test_a_broken_link_loses_no_sum(fault, call, victim, count, tmp_path):
     assert await Trial(count, tmp_path).run(fault, victim, call) == []
 
 
-@pytest.mark.costly(but=["leader-3"])
 @pytest.mark.pairings
 @sizes
 @victims

@@ -49,7 +49,6 @@ async def stop(hosts):
 # -- restarts ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("is_before", [True, False], ids=["before the loop", "after the loop"])
 @pytest.mark.parametrize(("back", "expected"), [(3, 15), (4, 150)])

@@ -72,7 +72,6 @@ class Restore:
             assert all(past.setdefault(rounds, value) == value for rounds, value in [*curve.items(), *models])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("returns_after", "masked"), [(3, False), (5, False), (6, False), (7, True)])
 async def test_those_whose_rounds_were_replaced_say_so_once(returns_after, masked, tmp_path):
     restore = Restore(tmp_path, masked)
@@ -83,7 +82,6 @@ async def test_those_whose_rounds_were_replaced_say_so_once(returns_after, maske
     assert [each.first for each in restore.hosts.told(ResultsReplaced)] == ["round 3"] * losers
 
 
-@pytest.mark.costly
 async def test_an_absence_and_the_restore_of_one_member_replace_nothing(tmp_path):
     restore = Restore(tmp_path, masked=True)
     curves = await restore.run("0", 8)

@@ -52,7 +52,6 @@ async def lose(real):
 
 
 @consenting
-@pytest.mark.costly
 @STYLES
 async def test_a_late_member_gets_the_results_of_its_own_round(style):
     async def dawdle(group, number, round):
@@ -64,7 +63,6 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.pairings
 @STYLES
 @pytest.mark.parametrize("evaluated", [0, 2])
@@ -83,7 +81,6 @@ async def test_a_member_that_was_cut_off_gets_the_result_of_its_round_or_none(st
     assert script.missed == [(evaluated, metric) for metric in replaced]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @STYLES
 @pytest.mark.parametrize("evaluated", [1, 2])

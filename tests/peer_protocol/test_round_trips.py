@@ -16,7 +16,7 @@ LATENCY = 0.05
 
 @pytest.mark.parametrize(
     ("members", "spread_from"),
-    [(4, None), (6, 4), pytest.param(32, None, marks=pytest.mark.costly)],
+    [(4, None), (6, 4), (32, None)],
     ids=["few", "enough to spread", "many"],
 )
 async def test_a_masked_step_takes_seven_round_trips(monkeypatch, members, spread_from):

@@ -63,7 +63,6 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
     assert outcomes == [([0, 100], 103)] * 3 and isinstance(error, UserError) and "name=" in str(error)
 
 
-@pytest.mark.costly(but=["5.5"])
 @pytest.mark.parametrize("delay", [5.5, 21, 22])
 async def test_a_latecomer_never_mixes_two_named_trees_of_one_shape(delay):
     async def program(group, number):
@@ -82,7 +81,6 @@ async def test_a_latecomer_never_mixes_two_named_trees_of_one_shape(delay):
     assert await hosts.outcomes() == [(1, 100, 4)] * 4
 
 
-@pytest.mark.costly(but=["3-victims2-mean"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("after", [5, 6], ids=["mean", "sum"])
 @pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [2, 3]), (3, [0, 1, 2])])
@@ -185,7 +183,6 @@ async def test_a_name_is_a_short_text(bad):
 # -- names of runs -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("slow_hosts", [1, 3])
 @pytest.mark.parametrize("keeps_node", [True, False])
@@ -290,7 +287,6 @@ async def test_a_member_that_returns_over_a_half_open_link_hears_of_the_leader(v
 
 
 @consenting
-@pytest.mark.costly
 async def test_survivors_go_on_from_the_latest_state_and_never_follow_the_old_run_again(tmp_path):
     hosts = Hosts(7, tmp_path)
     for number in range(7):

@@ -113,7 +113,6 @@ def near(dtype, members, reach=3):
     return torch.tensor(base).to(dtype), [torch.tensor(base + unit * each).to(dtype) for each in moves], moves, unit
 
 
-@pytest.mark.costly(but=["bf16-large-5"])
 @pytest.mark.pairings
 @pytest.mark.smoke
 @each_size
@@ -131,7 +130,6 @@ async def test_the_total_of_a_later_mean_has_no_finer_steps_than_the_result(monk
     assert by_total < curious.share_read(steps * ROWS[:members].sum(), moves, range(-3, 4)) + 0.03 < 0.15
 
 
-@pytest.mark.costly(but=["bf16-3"])
 @pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("name", [*FLOATS, *INTEGERS])
@@ -156,7 +154,6 @@ async def test_without_rounding_that_member_would_read_the_others(monkeypatch):
     assert curious.share_read(total / unit, moves, range(-3, 4)) > 0.99
 
 
-@pytest.mark.costly(but=["bf16-short-3"])
 @pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("shape", SHAPES)
@@ -171,7 +168,6 @@ async def test_singles_that_are_copies_of_half_precision_do_not_show_it(monkeypa
     assert curious.share_read(curious.weighted_total() / unit, moves, range(-3, 4)) < 0.3
 
 
-@pytest.mark.costly(but=["sum-bf16-3"])
 @pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("name", FLOATS)

@@ -59,7 +59,6 @@ def test_every_rule_of_a_policy_has_been_considered():
     assert {rule.name for rule in dataclasses.fields(Policy)} == {*refused, *only_allow, "min_rows", "may_be_left_out"}
 
 
-@pytest.mark.costly(but=["mine.toml"])
 @pytest.mark.parametrize("name", ["policy.toml", "mine.toml"])
 async def test_a_policy_file_binds_and_its_min_rows_is_a_note(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -99,7 +98,6 @@ async def test_a_member_stays_out_of_sums_whose_threshold_is_too_low_for_it():
 
 
 @consenting
-@pytest.mark.costly
 async def test_sessions_per_hour_counts_over_restarts(tmp_path):
     async def program(group, number):
         await group.average(1.0, weight=1)  # after the restart, it gives the last result
@@ -115,7 +113,6 @@ async def test_sessions_per_hour_counts_over_restarts(tmp_path):
     assert isinstance(outcomes[1].pop(1), PolicyError) and outcomes[1] == [1.0] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("masked", [True, False])
 async def test_sent_jsonl_has_what_has_left(masked, tmp_path):
     async def program(group, number):
@@ -201,7 +198,6 @@ async def test_bad_arguments_get_one_sentence_without_a_secret(options, said, tm
     assert not (tmp_path / "state").exists()
 
 
-@pytest.mark.costly
 async def test_a_step_takes_four_syncs_and_writes_no_result_of_another_kind(tmp_path, monkeypatch):
     model, synced, sizes = np.ones(20_000, np.float32), [], []
 

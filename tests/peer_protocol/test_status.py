@@ -73,7 +73,6 @@ async def three_rounds(group, number):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("is_leader", [full(False), True])
 def test_all_name_a_member_that_hangs_while_they_wait_and_afterwards(tmp_path, boards, is_leader):
     async def scenario():
@@ -141,7 +140,6 @@ async def other_tree(group, number):
 
 
 @consenting
-@pytest.mark.costly(but=["run-at the start"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("delay", [0, 20], ids=["at the start", "later"])
 @pytest.mark.parametrize(
@@ -428,7 +426,6 @@ async def test_members_with_one_strict_policy_only_wait_for_a_further_one():
     assert not [event for event in hosts.told(HostLeftOut) if event.reason == "policy"]
 
 
-@pytest.mark.costly
 async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_path, boards, monkeypatch):
     async def program(group, number):
         async for round in group.rounds(0.0):
@@ -450,7 +447,6 @@ async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_pa
 
 
 @consenting
-@pytest.mark.costly
 async def test_all_show_a_wait_for_listed_hosts_and_then_who_trusts_the_leader(tmp_path, boards):
     hosts = Hosts(3, tmp_path)
     for number in range(5):

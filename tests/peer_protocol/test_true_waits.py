@@ -177,7 +177,6 @@ async def test_new_hosts_found_no_run_with_an_unknown_host_in_gone():
 
 
 @consenting
-@pytest.mark.costly
 async def test_masked_sums_do_not_wait_for_a_lost_host_and_count_its_replacement(tmp_path, monkeypatch):
     monkeypatch.setattr(dialling, "ABSENCE_SECONDS", 10)
     sites = Sites(Hosts(4, tmp_path, peers=["host0", "host1", "host2"]), 999)
@@ -214,7 +213,6 @@ async def test_lost_voters_that_are_not_listed(tmp_path):
     await restart(sites, [0, 1], gone=await advised_gone(sites))
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("cure", ["start", "gone"])
 @pytest.mark.parametrize("up", [[0, 1, 2, 5], [0, 1, 2, 3]])

@@ -27,7 +27,6 @@ def odd_one(seconds, rounds, usual=4):
 # -- slow or hung ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @both_ways
 async def test_a_member_that_is_always_slower_is_in_every_mean(way):
     sites = Sites(Hosts(4, latency=0.05), 8, odd_one(120, range(8)), way)
@@ -37,7 +36,6 @@ async def test_a_member_that_is_always_slower_is_in_every_mean(way):
 
 
 @consenting
-@pytest.mark.costly(but=["0-4-3600-rounds"])
 @pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize(
@@ -54,7 +52,6 @@ async def test_a_hung_member_is_waited_for_once(way, round, usual, limit):
 
 
 @consenting
-@pytest.mark.costly
 @both_ways
 async def test_a_late_answer_becomes_the_pace(way):
     sites = Sites(Hosts(4), 10, odd_one(140, range(2, 10), usual=10), way)
@@ -62,7 +59,6 @@ async def test_a_late_answer_becomes_the_pace(way):
     assert sites.missed_by(3) in ([2, 3, 4], [2, 3, 4, 5])  # those that end while it makes its first slow training
 
 
-@pytest.mark.costly
 @both_ways
 async def test_a_rare_long_evaluation_is_missed_only_once(way):
     sites = Sites(Hosts(4, masked=False), 31, odd_one(66, [3, 29]), way)
@@ -158,7 +154,6 @@ async def test_too_few_wait_until_a_member_returns(way, tmp_path):
 
 
 @consenting
-@pytest.mark.costly
 @both_ways
 async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
     sites = Sites(Hosts(6, tmp_path), 3, way=way)
@@ -173,7 +168,6 @@ async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("training", [4, 0.1])
 @both_ways
@@ -226,7 +220,6 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
 # -- patience ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["300-slow-rounds"])
 @pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize("fault", ["slow", "dead", "dead leader", "left"])

@@ -74,7 +74,6 @@ def test_what_can_be_no_mechanism_is_refused() -> None:
         rdp.sampled_gaussian(0, 1)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_bounds_privacy_loss_distributions() -> None:
     """The tightest known accountant, if it is installed."""

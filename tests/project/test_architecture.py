@@ -402,7 +402,11 @@ def test_the_objects_of_a_loop_are_whole_when_they_are_built() -> None:
     assert classes.keys() == BUILT_WHOLE
 
     def built(cls: ast.ClassDef) -> set[str]:
-        names = {name for base in classes.keys() & re.findall(r"\w+", " ".join(map(ast.unparse, cls.bases))) for name in built(classes[base])}
+        names = {
+            name
+            for base in classes.keys() & re.findall(r"\w+", " ".join(map(ast.unparse, cls.bases)))
+            for name in built(classes[base])
+        }
         for child in cls.body:
             if isinstance(child, ast.AnnAssign) and cls.decorator_list:  # a field of a dataclass
                 names.add(child.target.id)

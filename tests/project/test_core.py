@@ -18,7 +18,6 @@ print(json.dumps(sorted({name.split(".")[1] for name in sys.modules if name.star
 """
 
 
-@pytest.mark.costly
 def test_every_module_of_the_core_loads_without_torch_and_without_the_rest() -> None:
     core = sorted(folder for layer in CORE for folder in layer)
     adapter = {each.name for each in MODULES if each.folder == "modules"} - {"modules"}

@@ -50,7 +50,6 @@ def test_each_requirement_is_as_in_pyproject():
     assert {each.name for each in left_out} == set(_BEYOND_CORE)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_file_lists_what_the_core_imports_and_nothing_else():
     imported = set(imports_of_the_core()) - sys.stdlib_module_names - {"p2pfl", "_typeshed", *ON_DEMAND}
@@ -77,7 +76,6 @@ def installed_core(folder):
     return python
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 def test_a_masked_group_runs_on_exactly_these_requirements(tmp_path):

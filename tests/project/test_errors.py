@@ -44,7 +44,6 @@ def hinted() -> set[str]:
     return found
 
 
-@pytest.mark.costly
 def test_hints_name_the_packages_of_the_extras() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
     listed = {requirement for extra in extras.values() for requirement in extra}

@@ -62,7 +62,6 @@ def test_a_metric_is_one_row(copy: Path) -> None:
     assert misses == round((1 - accuracy) * rows) > 0
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded
 def test_a_robust_rule_is_a_function_and_a_row(copy: Path) -> None:
     guide = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text().partition("## Add a robust rule")[2]
@@ -78,7 +77,6 @@ def test_a_robust_rule_is_a_function_and_a_row(copy: Path) -> None:
         assert done.returncode == 2 and field in said and cause in said, said
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)

@@ -55,7 +55,6 @@ def index(folder: Path, versions: list[str]) -> str:
     return folder.as_uri()
 
 
-@pytest.mark.costly
 def test_the_cpu_build_comes_from_the_sources_of_pip_first(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY, CPU, "2.14.0+cpu"], pytorch=[CPU])
     done = host.install()
@@ -63,7 +62,6 @@ def test_the_cpu_build_comes_from_the_sources_of_pip_first(tmp_path: Path) -> No
     assert host.pytorch not in done.stdout and WARNING not in done.stdout
 
 
-@pytest.mark.costly
 def test_else_it_comes_from_the_index_of_pytorch(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY], pytorch=[CPU])
     done = host.install()
@@ -71,7 +69,6 @@ def test_else_it_comes_from_the_index_of_pytorch(tmp_path: Path) -> None:
     assert WARNING not in done.stdout and "ERROR" not in done.stderr
 
 
-@pytest.mark.costly
 def test_else_the_ordinary_build_comes_after_its_size(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY], pytorch=["2.12.0+cpu"])
     done = host.install()
@@ -79,7 +76,6 @@ def test_else_the_ordinary_build_comes_after_its_size(tmp_path: Path) -> None:
     assert done.stdout.index(WARNING) < done.stdout.index(f"torch-{ORDINARY}-py3")
 
 
-@pytest.mark.costly
 def test_a_build_that_was_asked_for_replaces_the_other_and_stays(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY, CPU], pytorch=[CPU])
     for build, expected in ((["cpu"], CPU), (["cuda"], ORDINARY), ([], ORDINARY)):
@@ -87,7 +83,6 @@ def test_a_build_that_was_asked_for_replaces_the_other_and_stays(tmp_path: Path)
         assert host.installed == [expected]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("build", "own"), [("cuda", [CPU]), ("gpu", [ORDINARY, CPU])], ids=["missing", "unknown"])
 def test_make_stops_if_the_build_cannot_be_had(tmp_path: Path, build: str, own: list[str]) -> None:
     host = Host(tmp_path, own=own, pytorch=[CPU])

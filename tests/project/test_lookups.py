@@ -55,7 +55,6 @@ def lookups(tree: ast.AST) -> Iterator[ast.AST]:
     return filter(is_lookup, ast.walk(tree))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_no_setting_and_no_algorithm_is_looked_up_by_name():
     found = [

@@ -106,7 +106,6 @@ def readers(source: str) -> Iterator[str]:
                 yield function.name
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_only_the_listed_functions_read_a_message() -> None:
     files = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}

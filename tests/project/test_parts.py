@@ -1,15 +1,20 @@
 """The quick and the slow part together run each test function and each algorithm."""
 
+import json
+import math
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from p2pfl.course.catalogue import ALGORITHMS
 from tests.course.message_flow import test_check
 from tests.matrix import test_matrix
+from tests.times import FILE, SECONDS, WHOLE, left_out, read_times
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -49,7 +54,6 @@ def passed(folder, part, *options):
     return set(re.findall(r"^PASSED \S+::test_(\S+)", done.stdout, re.MULTILINE))
 
 
-@pytest.mark.costly
 def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
@@ -58,23 +62,60 @@ def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle", "smoke[3]", "other"}
 
 
-def test_ci_leaves_out_costly_cases_but_no_check_of_compatibility(tmp_path):
-    head = "import pytest\npytestmark = pytest.mark.slow\n@pytest.mark.costly\n"
-    text = """def test_costly(): pass
-def test_cheap(): pass
-@pytest.mark.costly(but=["2"])
-@pytest.mark.parametrize("seed", [1, 2])
-def test_seeds(seed): pass
-@pytest.mark.costly
-@pytest.mark.compatibility
-def test_old_data(): pass
+SLOW = "import pytest, time\npytestmark = pytest.mark.slow\n"
+THREE_CASES = '@pytest.mark.parametrize("case", "abc")\ndef test_{}(case): pass\n'
+
+
+def test_ci_runs_the_cheapest_cases_all_new_ones_and_whole_tables_and_leaves_the_rest(tmp_path):
+    tests = tmp_path / "tests"
+    (tests / "releases").mkdir(parents=True)
+    (tests / "releases/test_old.py").write_text(SLOW + THREE_CASES.format("release"))
+    own = "".join(map(THREE_CASES.format, ["long", "short", "grown", "new"]))
+    (tests / "test_costs.py").write_text(SLOW + own + "@pytest.mark.compatibility\n" + THREE_CASES.format("old"))
+    long = {"a": 9 * SECONDS, "b": 8 * SECONDS, "c": None, "gone": 0.0}
+    times = {
+        "tests/releases/test_old.py::test_release": long,
+        "tests/test_costs.py::test_old": long,
+        "tests/test_costs.py::test_long": long,
+        "tests/test_costs.py::test_short": {"a": 0.6 * SECONDS, "b": 0.5 * SECONDS, "c": 0.4 * SECONDS},
+        "tests/test_costs.py::test_grown": {"a": 9 * SECONDS, "b": 8 * SECONDS},
+    }
+    (tmp_path / FILE).write_text(json.dumps(times))
+    whole = {f"{name}[{case}]" for name in ("release", "old", "new") for case in "abc"}
+    assert passed(tmp_path, "chosen") == whole | {"long[b]", "short[b]", "short[c]", "grown[b]", "grown[c]"}
+    assert passed(tmp_path, "rest") == {"long[a]", "long[c]", "short[a]", "grown[a]"}
+
+
+@given(st.dictionaries(st.text(max_size=2), st.none() | st.floats(0, 3 * SECONDS), min_size=1))
+def test_whatever_the_times_are_ci_keeps_the_cheapest_case(times):
+    seconds = {case: math.inf if each is None else each for case, each in times.items()}
+    kept = [seconds[case] for case in times.keys() - left_out(times, times)]
+    assert min(kept) == min(seconds.values())
+    assert len(kept) == 1 or sum(kept) <= SECONDS * (1 + 1e-9)
+
+
+def test_a_refresh_records_the_cases_that_have_passed_and_drops_what_is_gone(tmp_path):
+    text = """import tests.times
+tests.times.SECONDS = 0.1
+@pytest.mark.parametrize("case", ["first", "second", "skipped"])
+def test_long(case): pytest.skip() if case == "skipped" else time.sleep(0.11)
+def test_single(): time.sleep(0.11)
 """
-    (tmp_path / "test_costs.py").write_text(head + text)
-    (tmp_path / "releases").mkdir()
-    (tmp_path / "releases/test_old.py").write_text(head + "def test_release(): pass")
-    chosen = {"cheap", "seeds[2]", "old_data", "release"}
-    assert passed(tmp_path, "chosen") == chosen
-    assert passed(tmp_path, "slow") == chosen | {"costly", "seeds[1]"}
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "test_timed.py").write_text(SLOW + text)
+    (tmp_path / "test_other.py").write_text(SLOW + THREE_CASES.format("other"))
+    old = {"a": 5.0, "b": 6.0}
+    functions = ["test_timed.py::test_long", "test_timed.py::test_gone", "test_other.py::test_other"]
+    (tmp_path / FILE).write_text(json.dumps(dict.fromkeys(functions, old)))
+    assert "without -k" in run(tmp_path, "slow", "--record-times", "-k", "first").stderr
+    passed(tmp_path, "slow", "--record-times", "test_timed.py")
+    times = read_times(tmp_path)
+    assert times.pop("test_other.py::test_other") == old
+    assert {function: [*cases] for function, cases in times.items()} == {functions[0]: ["first", "second"]}
+
+
+def test_the_folders_that_ci_runs_whole_exist():
+    assert all(any((ROOT / folder).glob("test_*.py")) for folder in WHOLE)
 
 
 def test_the_shares_together_run_each_test_once(tmp_path):
@@ -85,7 +126,6 @@ def test_the_shares_together_run_each_test_once(tmp_path):
     assert "2/3" in run(tmp_path, "slow", "--share=3/2").stderr
 
 
-@pytest.mark.costly
 def test_each_value_of_a_product_has_a_case_and_so_has_a_named_pairing(tmp_path):
     text = """
 import pytest
@@ -98,7 +138,6 @@ def test_of(fault, size): pass
     assert passed(tmp_path, "quick") == {"of[a-2]", "of[b-1]", "of[c-1]", "of[d-2]"}
 
 
-@pytest.mark.costly
 def test_the_quick_part_names_lengthy_and_skipped_tests_and_passes(tmp_path):
     text = """
 import pytest, time, tests.parts
@@ -133,15 +172,16 @@ def test_the_usual_cases_check_play_and_resume_each_algorithm_of_the_catalogue()
         assert usual_cases(test) >= with_a_model, test.__qualname__
 
 
-@pytest.mark.costly
-def test_a_function_with_only_full_cases_is_refused(tmp_path):
-    (tmp_path / "test_hidden.py").write_text("import pytest\n@pytest.mark.full\ndef test_hidden(): pass\n")
-    done = run(tmp_path, "slow")
+@pytest.mark.parametrize("mark", ["full", "skip"])
+def test_a_function_without_a_case_in_ci_is_refused_unless_it_has_a_reason(mark, tmp_path):
+    marked = f"@pytest.mark.{mark}\n"
+    text = f"import pytest\n{marked}def test_hidden(): pass\n{marked}@pytest.mark.soak\ndef test_hours(): pass\n"
+    (tmp_path / "test_hidden.py").write_text(text)
+    done = run(tmp_path, "chosen")
     assert done.returncode != 0
-    assert "test_hidden.py::test_hidden" in done.stderr
+    assert "test_hidden.py::test_hidden" in done.stderr and "test_hours" not in done.stderr
 
 
-@pytest.mark.costly
 def test_a_command_that_a_test_has_run_does_not_decide_the_exit_code_of_the_tests():
     program = "from tests.releases.kit import p2pfl; assert p2pfl('--version') == 0; raise SystemExit(3)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False).returncode == 3

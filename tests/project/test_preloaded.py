@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.preloaded import forking
+from tests.preloaded import all_forked, forking
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks them")]
 
@@ -21,7 +21,6 @@ sys.exit(3)
 """
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("start", [["report.py"], ["-m", "report"], ["-u", "-c", REPORT]], ids=["file", "-m", "-c"])
 def test_it_has_the_same_surroundings(start: list[str], tmp_path: Path) -> None:
     (tmp_path / "report.py").write_text(REPORT)
@@ -63,7 +62,6 @@ def test_other_settings_of_python_need_a_real_start(options: list[str], variable
     subprocess.run(command, env=os.environ | variables, check=True)
 
 
-@pytest.mark.costly
 def test_further_libraries_work_after_a_library_has_changed_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray sets this variable when it starts."""
     with forking():
@@ -78,3 +76,25 @@ def test_the_program_is_cleaned_up_at_its_exit(tmp_path: Path) -> None:
     program = "import atexit, torch; f = open('left', 'w'); f.write('open'); atexit.register(print, torch.ones(1))"
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "tensor([1.])\n"
     assert (tmp_path / "left").read_text() == "open"
+
+
+@pytest.mark.preloaded
+@pytest.mark.parametrize("own", [{"start_new_session": True}, {"process_group": 0}], ids=["session", "group"])
+def test_it_leads_the_group_that_it_was_promised(own: dict[str, object]) -> None:
+    program = "import sys; assert 'torch' in sys.modules; input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, **own) as process:
+        assert os.getpgid(process.pid) == process.pid
+        assert (os.getsid(process.pid) == process.pid) == ("start_new_session" in own)
+        process.communicate(b"\n")
+    assert process.returncode == 0
+
+
+@all_forked
+def test_a_child_and_a_replacement_of_a_deep_fork_are_forks_too(tmp_path: Path) -> None:
+    (tmp_path / "last.py").write_text("import os, sys; print(os.environ['OWN'], 'torch' in sys.modules); sys.exit(3)")
+    (tmp_path / "child.py").write_text(
+        "import os, sys; os.execve(sys.executable, [sys.executable, 'last.py'], {**os.environ, 'OWN': 'set'})"
+    )
+    program = "import subprocess, sys; sys.exit(subprocess.call([sys.executable, 'child.py']))"
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (3, "set True\n", "")

@@ -43,7 +43,6 @@ def test_make_types_passes_only_with_just_the_marked_errors(code, output, compla
             static_types.main()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_pyright_finds_errors_on_just_the_marked_lines() -> None:
     command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--outputjson", *FILES]

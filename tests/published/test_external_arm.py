@@ -89,7 +89,6 @@ def test_cumulative_incidence_equals_survfit(study):
             assert astuple(step)[2:] == pytest.approx([value, value ** (1 / reach), value**reach])
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "terms", "settings", "errors"),

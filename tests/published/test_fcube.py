@@ -12,7 +12,6 @@ TOLERANCE = 0.015
 """The data are drawn, and so are the first model and the batches."""
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("algorithm", PUBLISHED)
 def test_an_algorithm_is_as_accurate_as_published(algorithm: str, tmp_path: Path) -> None:
     found = played(algorithm, 1, tmp_path, ROUNDS)[-1]

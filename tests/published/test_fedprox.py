@@ -11,7 +11,6 @@ pytestmark = pytest.mark.slow
 ROUNDS = 8
 
 
-@pytest.mark.costly
 def test_stragglers_help_and_a_pull_towards_the_model_helps_more(tmp_path: Path) -> None:
     source = tmp_path / "synthetic.npz"
     draw(source, seed=1)

@@ -18,7 +18,6 @@ def test_the_data_are_those_of_the_authors() -> None:
     assert [int((patients.hospital[~patients.test] == hospital).sum()) for hospital in range(4)] == [199, 172, 30, 85]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", PUBLISHED)
 def test_a_strategy_gives_what_was_published(strategy: str, tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ from tests.published.formula_cases import ANSWERS, SEEDS, verdict
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.costly
 def test_nine_in_ten_are_answered_and_none_differs():
     verdicts = [verdict(seed, answer) for seed, answer in zip(SEEDS, ANSWERS.read_text().splitlines(), strict=True)]
     assert not [details for kind, details in verdicts if kind == "differs"]

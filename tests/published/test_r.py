@@ -53,7 +53,6 @@ def test_glm(run):
     assert_equals_r(run("birthwt", "glm", ["--label", "low"]), "birthwt", "glm")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("table", "method", "options", "merged"),
     [
@@ -73,7 +72,6 @@ def test_only_values_that_no_site_may_name_differ_and_the_first_lines_say_so(
     assert_equals_r(stored("all"), table, method)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("table", ["lung", "colon"])
 def test_cox_equals_coxph_with_a_stratum_for_each_site(run, table):
     result = run(table, "cox", SURVIVAL)
@@ -81,7 +79,6 @@ def test_cox_equals_coxph_with_a_stratum_for_each_site(run, table):
     assert "stratified" in result.shown().sentence
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("table", "by"), [("lung", "sex"), ("veteran", "trt"), ("colon", "rx")])
 def test_kaplan_meier_equals_survfit_with_log_log_intervals(run, table, by):
     result = run(table, "kaplan-meier", SURVIVAL, "--course.by", by)

@@ -166,14 +166,12 @@ ALGORITHMS |= {  # those without a line above; vertical ones have no common mode
 }
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(("course", "settings"), STILL_SERVERS.values(), ids=STILL_SERVERS)
 def test_conformance_where_the_server_does_not_learn(course, settings):
     check_course(course, settings, build("star", 5), still=(0,))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_conformance(name):

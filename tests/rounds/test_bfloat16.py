@@ -72,7 +72,6 @@ def test_rounding_neither_hides_nor_makes_numbers_that_are_not_finite() -> None:
     assert np.isnan(found[:3]).all() and found[3] == -np.inf and 3e38 < found[4] < np.inf
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "name", sweep([name for name in ALGORITHMS if name not in REFUSED], {*OF_EACH_KIND, "fednova"} - set(REFUSED))
 )
@@ -95,7 +94,6 @@ def test_algorithms_with_a_format_of_their_own_say_so(name: str) -> None:
         course(name)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "settings"), ENGINES)
 def test_nodes_end_with_the_model_of_the_simulation(name: str, settings: dict[str, Any]) -> None:
     hashes = simulated(course(name, **settings))
@@ -103,7 +101,6 @@ def test_nodes_end_with_the_model_of_the_simulation(name: str, settings: dict[st
     assert name == "gradtrack" or len(set(hashes)) == 1
 
 
-@pytest.mark.costly(but=["fedavg-settings0"])
 @pytest.mark.sockets
 @pytest.mark.parametrize(("name", "settings"), ENGINES)
 async def test_hosts_end_with_the_model_of_the_simulation(name: str, settings: dict[str, Any], tmp_path: Path) -> None:
@@ -111,7 +108,6 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, settings: d
     assert await on_hosts(setup, tmp_path) == await asyncio.to_thread(simulated, setup)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_with_a_huge_model_end_with_that_of_the_simulation(tmp_path: Path) -> None:
     huge = {"model": {"hidden": [4100, 4100], "wire": "bfloat16"}, "topology": {"n": 2}, "train": {"steps": 1}}

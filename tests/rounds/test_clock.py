@@ -67,7 +67,6 @@ def cut_off(side, seconds):
     return weather
 
 
-@pytest.mark.costly
 def test_a_fast_peer_that_was_cut_off_has_the_groups_model_within_two_rounds(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 40, "rejoin_seconds": 1}, {"open": True, "n": 4, "least": 4}
     run = Run(monkeypatch, course, topology, lambda seat, round: 0.3 if seat == 3 else 3.0, cut_off((3,), 60))
@@ -92,7 +91,6 @@ def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monke
     assert run.told(RoundEnded, 2)[-1][1].round == 40
 
 
-@pytest.mark.costly
 def test_a_fast_minority_mixes_in_the_round_of_the_majority(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 110}, {"open": True, "n": 5, "least": 5}
 
@@ -121,7 +119,6 @@ def test_only_a_majority_that_is_far_behind_sets_the_round(rounds, liars, falls)
     assert 50 - pace.surplus == (6 if falls else 50)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "course",
     [
@@ -138,7 +135,6 @@ def test_round_seconds_paces_rounds(monkeypatch, course):
     assert not run.told(UpdateMissing)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "topology"), [("dpsgd", {"family": "full"}), ("dpsgd", {"open": True, "least": 4}), ("fedavg", {})]
 )
@@ -158,7 +154,6 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     assert [re.findall(r"\d+", what)[-1] for what in waits] == ["3"]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
@@ -169,7 +164,6 @@ def test_the_default_deadline_spares_a_node_that_is_always_slow_and_a_group_that
     assert not Run(monkeypatch, {"name": name, "rounds": 3}, topology, seconds).told(UpdateMissing)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "late_in", "usual", "length"),
     [

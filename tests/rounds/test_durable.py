@@ -78,7 +78,6 @@ async def test_without_a_journal_nothing_is_written_or_told():
     assert durable.run == ""
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "seat", "settings"),

@@ -119,7 +119,6 @@ def rounds(played: Played) -> dict[int, list[int]]:
 # -- F25: training that fails ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("fedavg-raises", "fedavg-hangs", "elected-raises", "elected-hangs", "dpsgd-raises", "dpsgd-hangs")
 @pytest.mark.parametrize(
     ("ill", "words"),
@@ -272,7 +271,6 @@ class Trains:
         return Pong(0)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_node_answers_and_pings_while_it_trains() -> None:
     """On a real loop: who trains on the loop itself answers nothing before the gate is open, and this hangs."""
@@ -332,7 +330,6 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
@@ -361,7 +358,6 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
         assert slept.bytes == plain.bytes
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", full("adpsgd"), full("pushsum")])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""

@@ -34,7 +34,6 @@ def prepared(name, function="remembering", more=None, **course):
     return prepare(from_mapping({"seed": 3, **tables, **(more or {})}))
 
 
-@pytest.mark.costly(but=["fedavg", "dpsgd", "swift", "plexus"])
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in OWN_LOSS])
 def test_each_algorithm_trains_by_the_function_and_resumes_its_state(name, tmp_path):
     function = "following_spec" if name in NEED_SPEC else "remembering"
@@ -57,7 +56,6 @@ def test_each_algorithm_trains_by_the_function_and_resumes_its_state(name, tmp_p
     assert torch.equal(resumed.params, whole.params)
 
 
-@pytest.mark.costly(but=["fedproto", "qfedavg"])
 @pytest.mark.parametrize("name", [*OWN_LOSS, *NEED_SPEC])
 def test_an_algorithm_that_cannot_take_effect_is_refused(name):
     with pytest.raises(ConfigError, match=r"train\.function|\[train\]"):
@@ -149,7 +147,6 @@ def test_a_client_with_a_state_of_its_own_does_not_sleep():
     assert not prepared("fedavg", "plain", many | one).sleepers
 
 
-@pytest.mark.costly(but=["forked"])
 @pytest.mark.parametrize("make", [lambda: Processes(2), lambda: DeviceProcesses(["cpu"])], ids=["forked", "spawned"])
 def test_workers_get_and_return_the_state(make):
     expected = simulate(prepared("scaffold"), Inline()).params
@@ -158,7 +155,6 @@ def test_workers_get_and_return_the_state(make):
     assert not loops.SEEN
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_a_restarted_host_counts_each_round_once(tmp_path):
     found = await on_hosts(

@@ -39,7 +39,6 @@ async def exchange(sites, name, source, stores, end):
         await end.wait()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("edges", "restarted", "server_trains"),
@@ -85,7 +84,6 @@ async def test_hosts_get_the_graphs_of_their_simulation(tmp_path, monkeypatch, e
     assert np.abs(seen).min() > 2**32, "the adder sees only random numbers"
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", [{"seat": 0}, {"ids": [2, 1]}, {"stop": 9}, {"ids": list(range(9000))}])
 async def test_a_site_refuses_a_question_that_does_not_fit(tmp_path, wrong):

@@ -83,7 +83,6 @@ def test_the_loop_does_nothing_that_looks_at_a_whole_model(course: Any, monkeypa
     assert done == {name: {False} for _, name in places}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "settings"), [*ENGINES, ("fedavg, compressed", {}), ("relaysgd", {})])
 def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     before, setup, threads = simulated(halved(name, **settings)), halved(name, **settings), set()
@@ -104,7 +103,6 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
     assert threads and threading.main_thread() not in threads
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["adpsgd", "epidemic", "gossip-learning", "pens", "swift"])
 def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     setup, threads, narrow = halved(name, rounds=20), set(), payload.narrow

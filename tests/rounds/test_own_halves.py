@@ -64,7 +64,6 @@ def own(folder: Path, base: str, *lines: str) -> str:
     return f"{file}:MINE"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("base", "hook"), HOOKS)
 def test_a_write_gives_the_model_of_a_copy(tmp_path: Path, base: str, hook: str) -> None:
     wrote, copied = (simulate(course(own(tmp_path, base, hook.format(x)))) for x in ("x *= 0.9", "x = x * 0.9"))
@@ -72,7 +71,6 @@ def test_a_write_gives_the_model_of_a_copy(tmp_path: Path, base: str, hook: str)
     torch.testing.assert_close(wrote.own, copied.own, rtol=0, atol=0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("base", "hook", "n"), [*((*each, 4) for each in HOOKS), ("Training", TRAIN, 1002)])
 def test_a_typo_stops_the_run(tmp_path: Path, caplog: pytest.LogCaptureFixture, base: str, hook: str, n: int) -> None:
     with pytest.raises(AttributeError, match="parms") as caught:
@@ -87,7 +85,6 @@ def test_a_course_error_fails_only_one_update(tmp_path: Path) -> None:
     assert len(simulate(course(name)).rounds) == 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("line", "step", "sleeps"),
     [
@@ -121,7 +118,6 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path) -> None:
         type("Half", (Training,), {"remembered": "seen"})
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "stock"), [("CONTROLLED", "scaffold"), ("TRACKING", "gradtrack")])
 def test_the_examples_of_the_manual_equal_our_algorithms_and_resume(tmp_path: Path, name: str, stock: str) -> None:
     page = (Path(__file__).parents[2] / "docs/how-to/extending.md").read_text()
@@ -149,7 +145,6 @@ def test_a_training_function_must_apply_what_the_algorithm_sets(tmp_path: Path) 
     torch.testing.assert_close(simulate(setup).params, setup.model.initial + 6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "fedbuff", "dpsgd", "adpsgd"])
 def test_a_typo_in_a_training_stops_the_run(tmp_path: Path, name: str) -> None:
     (file := tmp_path / "fit.py").write_text(FUNCTIONS)

@@ -59,7 +59,6 @@ def charges(setup: Setup) -> list[int]:
     return [len(setup.budgets.accounts[seat].ledger.charges) for seat in setup.shards]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", [*ABLE, *MORE])
 def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     """With a tiny clip, other labels give the same model, which the noise has moved."""
@@ -110,7 +109,6 @@ def test_a_course_learns_within_its_epsilon() -> None:
     assert 2.95 < report.epsilon <= 3.0
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "more", "least"),
     [

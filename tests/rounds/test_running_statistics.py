@@ -124,7 +124,6 @@ UNDECLARED_DIFFERENCES = server_algorithm(
 )
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings", "matrix"),
     [
@@ -140,7 +139,6 @@ def test_gossip_only_mixes_them(name: str, settings: dict[str, Any], matrix: Ten
     torch.testing.assert_close(variances(run(name, 0, **settings), 0), mixed_by(matrix))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings", "matrix"),
     [

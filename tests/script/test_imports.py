@@ -16,7 +16,6 @@ UNNEEDED = (
 FOR_TRACKERS = {"course", "course.runs", "course.runs.tracker_processes"}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 def test_peers_load_only_their_part_of_the_core_and_nothing_in_a_round() -> None:
@@ -40,7 +39,6 @@ print("loaded", *(name.removeprefix("p2pfl.") for name in sys.modules if name.st
 """
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 def test_a_site_of_a_star_loads_no_votes_and_no_readers_of_data(tmp_path) -> None:

@@ -113,7 +113,6 @@ def test_a_small_masked_mean_needs_a_weight(topology):
     assert simulate(without_weights, topology).results == [expected] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["peers", "plain-peers"])
 def test_baselines_and_restart_checks_need_the_same_weights_as_their_run(topology):
     refusals = []

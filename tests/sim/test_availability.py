@@ -45,14 +45,12 @@ def test_times_are_exponential_and_alternate():
     assert all(a[0] != b[0] for a, b in pairwise(one))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 10 * HOUR, 100 * HOUR])
 def test_at_any_time_the_same_share_is_online(seconds):
     assert share(Availability(CHURN, 3, 3000), 3000, seconds) == pytest.approx(0.25, abs=0.025)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_by_night_there_are_more():
     """With the numbers of the phones, four times as many as by day."""

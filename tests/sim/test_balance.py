@@ -47,7 +47,6 @@ def run(
     return outcome.balance, told
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "course",
     ["dpsgd", "d2", "led", "gradtrack", "qgm", "dfedavgm", "choco", "deepsqueeze", "powergossip", "adpsgd", "pushsum"],
@@ -59,7 +58,6 @@ def test_the_mean_of_all_models_moves_by_what_is_learned_alone(course: str) -> N
     assert str(balance).startswith("averaging has kept the mean of all models to ")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", ["d2", "adpsgd", "pushsum"])
 def test_a_run_in_several_stretches_is_looked_at_in_each(course: str) -> None:
     balance, _ = run(course, start=Checkpoint(RunTotals(every=2)))

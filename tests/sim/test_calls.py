@@ -84,14 +84,12 @@ WORLDS = {
 SHORT_OF_UPDATES = {name for name in WORLDS if any(word in name for word in ("deadline", "goodbye", "offline", "lost"))}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("world", WORLDS)
 def test_models_times_and_bytes_are_those_of_whole_nodes(world, monkeypatch):
     *_, missing = assert_like_whole_nodes(course(**WORLDS[world]), monkeypatch)
     assert bool(missing) == (world in SHORT_OF_UPDATES)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(60), range(3)))
 def test_mixed_worlds_give_the_run_of_whole_nodes(seed, monkeypatch):
     tables = {}
@@ -160,7 +158,6 @@ def test_only_the_clients_at_work_have_roles(monkeypatch):
     assert 20 <= max(at_once) < 20 + 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
 
 
-@pytest.mark.costly
 def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     sizes = []
 
@@ -178,7 +175,6 @@ def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     assert 500 < sizes[0] / 2000 < 3000
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("world", ["usual", "deadline", "offline", "lost links"])
 def test_a_round_leaves_no_links_for_the_garbage_collector(world, monkeypatch):
     links, join, alive = WeakSet(), MemoryNetwork.join, []

@@ -214,7 +214,6 @@ for seed in (0, 1):
 """
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.preloaded
 def test_two_processes_play_the_same_to_the_last_bit_and_another_seed_something_else():

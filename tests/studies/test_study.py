@@ -44,7 +44,6 @@ async def test_a_rehearsal_in_a_notebook_equals_r():
     np.testing.assert_allclose(np.c_[fit.table.estimate, fit.covariance], expected, atol=1e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("treatment", ["arm", "I(arm == 'drug')"])
 def test_weights_from_a_propensity_model_equal_r(treatment):
     weighted = adults(p2pfl.study(data=FRAMES)).with_propensity(f"{treatment} ~ age * sex + log(bmi)")
@@ -58,7 +57,6 @@ def test_weights_from_a_propensity_model_equal_r(treatment):
     np.testing.assert_allclose([fit.estimate, fit.error], r_frame(code, POOLED).x, atol=1e-6)
 
 
-@pytest.mark.costly
 def test_the_page_leads_to_the_true_hazard_ratio(tmp_path, monkeypatch):
     page, study = (Path(__file__).parents[2] / "docs/tutorials/studies.md").read_text("utf-8"), p2pfl.study
     monkeypatch.chdir(tmp_path)
@@ -91,7 +89,6 @@ def test_code_is_refused_at_once(text):
             call(text)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_standing_sites_answer_ten_questions_alone_and_ask_before_one_about_a_patient(tmp_path, monkeypatch, capsys):

@@ -18,7 +18,6 @@ def on_both_loops(program: str) -> list[object]:
     return [(program, "asyncio"), (program, "uvloop")]
 
 
-@pytest.mark.costly(but=["group_is_dropped-asyncio", "a_child_leaves_a_plain_with-none"])
 @pytest.mark.parametrize(
     ("program", "loop"),
     [

@@ -114,7 +114,6 @@ def losses(read, way, workers):
         asyncio.run(compute.close())
 
 
-@pytest.mark.costly(but=["plain_file-sweep"])
 @pytest.mark.parametrize("way", ["sweep", "processes"])
 @pytest.mark.parametrize("source", [plain_file, zip_file, npz_file, database, connection])
 def test_workers_give_the_numbers_of_one_process(source, way, tmp_path, monkeypatch, caplog):

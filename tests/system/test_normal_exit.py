@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["sys.exit(143)", "sys.exit(0)"])]
+pytestmark = pytest.mark.slow
 START = """
 import os, signal, sys, threading
 from contextlib import suppress

@@ -107,7 +107,6 @@ def test_best_constant_beats_all_constants(topology: Topology) -> None:
     assert best <= m.sigma_2(m.mixing_matrix(topology, "max-degree")) + 1e-9
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(3, 16), st.integers(1, 2), st.integers(0, 9))

@@ -55,7 +55,6 @@ def test_schedules_are_drawn_round_by_round() -> None:
     assert count(scene(build("random-matching", 6), panels=2), Line) == 2 * 3
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_large_graphs_have_small_dots_without_words() -> None:
     found = scene(build("regular", 256))

@@ -134,7 +134,6 @@ def connectivity(parts: tuple[tuple[tuple[int, int], ...], ...], chances: tuple[
     return float(np.linalg.eigvalsh(total)[1])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("budget", [0.25, 0.5, 0.9])
 def test_activation_keeps_the_budget_and_connects_better_than_even_shares(budget: float) -> None:
     graph = fixed.clustered(20)  # bridges matter more than links inside a clique
@@ -161,7 +160,6 @@ def test_matcha_spends_its_budget() -> None:
     assert schedule.family == "matcha"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("graph", [fixed.ring(5), fixed.star(5), fixed.tree(6)], ids=repr)
 def test_the_links_of_matcha_have_the_weight_that_leaves_least(graph: Topology) -> None:
     """Of all, by the mean of (I - alpha L)² over all sets of matchings that may be used."""

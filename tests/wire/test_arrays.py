@@ -131,7 +131,6 @@ async def test_dicts_survive_an_in_memory_link(sent) -> None:
         await assert_reflected(a.peer("b"), sent)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 @settings(max_examples=8)

@@ -468,7 +468,6 @@ class Worded(Message):
     named: dict[str, Word]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["flag", *fields_of(Everything)]) | words, json_values))
 def test_arbitrary_json_as_fields(fields) -> None:

@@ -659,7 +659,6 @@ hostile = st.one_of(
 )
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(hostile, max_size=8))

@@ -495,7 +495,7 @@ class GroupMember:
         # `StepMembers.attempt` ends this wait when its step is over.
         await wait_while(node, lambda: steps.members.is_busy, _LEAVING_SECONDS)
 
-        counts = self.counts_of(stage=0)  # of a program without a loop; `GroupRounds` tells those of each loop
+        counts = self.counts_of(stage=0)  # of a program without a loop; `OpenLoop` tells those of each loop
         if counts is not None and not counts.is_complete:
             self.node.emit(counts)
         stayers = await self._stayers()

@@ -7,7 +7,7 @@
                         +-- RoundLost ---+
                         +- RoundDeferred +
 
-`advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase.
+`OpenLoop.next_round` leads to RoundTraining, and `average` out of it. `close` ends any phase.
 """
 
 from dataclasses import dataclass

@@ -113,7 +113,7 @@ class GroupRounds[ModelT]:
     def __init__(
         self,
         begin: Callable[[GroupRounds[Any], LoopSettings], Awaitable[LoopOpener]],
-        emit: Callable[[Event], object],
+        emit: Callable[[Event], None],
         model: ModelT,
         settings: LoopSettings,
         ranks: SiteRanks | None = None,

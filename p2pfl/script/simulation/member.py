@@ -347,7 +347,7 @@ class SimulatedRounds[TreeT](GroupRounds[TreeT]):
     def __init__(
         self,
         begin: Any,
-        emit: Callable[[Event], object],
+        emit: Callable[[Event], None],
         model: TreeT,
         settings: LoopSettings,
         start: ScriptStart,

@@ -1,6 +1,6 @@
 """The checks of a site's training, which are the same in every topology.
 
-A back end only shows them the first weights, each update and each mean. Nothing is sent.
+A back end builds them from the first weights, and shows them each update and each mean. Nothing is sent.
 """
 
 from collections.abc import Collection

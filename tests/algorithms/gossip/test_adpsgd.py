@@ -54,7 +54,6 @@ NETWORKS = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=NETWORKS)
 @pytest.mark.parametrize("topology", [RING, build("full", 8), build("star", 6), build("torus", 9)], ids=repr)
@@ -68,7 +67,6 @@ def test_the_mean_stays_whatever_is_under_way(topology, network):
     assert not played.missing
 
 
-@pytest.mark.costly
 def test_on_the_complete_graph_the_disagreement_shrinks_as_theory_says():
     """Random pairwise gossip: the sum of squares is multiplied by 1 - 1/(n-1) in each exchange, on average."""
     n, rounds, rates = 12, 5, []
@@ -98,7 +96,6 @@ class Pushes(AdpsgdNode):
         return Swapped(ask.params)
 
 
-@pytest.mark.costly
 def test_push_only_averaging_drifts_as_far_as_the_mean_of_a_sample_lies_from_the_truth():
     """On a regular graph the drift squared is 1 / (n (n + 1)) of the sum of squares: with one normal number at each of
     32 nodes .171 rms, where their mean lies .177 from that of all numbers. It is why the asked node answers.
@@ -239,7 +236,6 @@ def test_a_neighbour_that_is_lost_is_passed_over():
     assert 1 <= len(played.missing) <= 2, "who is gone is not asked again"
 
 
-@pytest.mark.costly
 def test_a_neighbour_that_does_not_answer_is_passed_over():
     played = with_neighbour(Mute, patience_seconds=2.0)
     assert {event.reason for event in played.told(UpdateMissing)} == {"no answer in time"}
@@ -247,7 +243,6 @@ def test_a_neighbour_that_does_not_answer_is_passed_over():
     assert {seat for _, seat, event in played.events if isinstance(event, CourseEnded)} == {0, 2, 3}
 
 
-@pytest.mark.costly
 def test_a_model_that_is_not_finite_is_passed_over():
     played = with_neighbour(Poisons)
     assert {event.reason for event in played.told(UpdateMissing)} == {"received a model with NaN or infinite numbers"}

@@ -29,7 +29,6 @@ def choco(up, topology, **settings):
     return Played(course, ChocoSettings(**{"rounds": 6, "evaluators": 0} | settings), topology)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("restart_every", [0, 4])
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_it_is_the_recursion_of_the_paper(topology, restart_every):
@@ -64,7 +63,6 @@ def consensus(gamma, rounds, spec=TENTH):
     return spread[1] / spread[0], float((found.mean(0) - mean).norm() / mean.norm())
 
 
-@pytest.mark.costly
 def test_eight_on_a_ring_agree_with_a_tenth_of_the_numbers_and_not_if_they_go_too_far():
     """In float32, where 1e-11 of the square is what rounding leaves."""
     agreed, moved = consensus(0.2, 300)
@@ -84,7 +82,6 @@ def test_without_compression_and_all_the_way_it_is_dpsgd():
     np.testing.assert_allclose(last_models(played), x, atol=2e-5)
 
 
-@pytest.mark.costly
 def test_a_tenth_of_the_bytes_learns_as_much_as_all_of_them_on_skewed_digits():
     """The example, within a point of D-PSGD."""
     config = load_config(EXAMPLES / "choco.toml")

@@ -74,7 +74,6 @@ def error(course, settings, **more):
     return np.abs(last_models(played) - optimum()).max()
 
 
-@pytest.mark.costly
 def test_it_reaches_the_optimum_of_all_where_mixing_alone_does_not():
     assert error(D2, D2Settings(rounds=100, evaluators=0)) < 1e-4
     assert error(GRADTRACK, GradtrackSettings(rounds=100, evaluators=0)) < 1e-4

@@ -58,7 +58,6 @@ def test_without_compression_and_all_the_way_it_is_dpsgd():
         assert torch.allclose(one, other, atol=1e-5)
 
 
-@pytest.mark.costly
 def test_it_learns_with_an_eighth_of_the_bytes():
     tables = {
         "course": {"name": "deepsqueeze", "rounds": 12}, "topology": {"family": "ring", "n": 6}, "seed": 7,

@@ -81,7 +81,6 @@ ONE_WAY = build("exponential", 8)
 GRAPHS = [build("ring", 6), build("torus", 9), build("star", 5), build("one-peer-exponential", 8), ONE_WAY]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", GRAPHS, ids=lambda topology: topology.family)
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_without_learning_it_is_multiplication_by_the_mixing_matrix(topology, order):
@@ -134,7 +133,6 @@ def test_it_is_the_algorithm_that_the_paper_has(topology, order):
     np.testing.assert_allclose(ends(played), by_hand(played), atol=2e-5)
 
 
-@pytest.mark.costly
 def test_it_learns_digits_on_a_ring():
     played = dpsgd(
         build("ring", 8),
@@ -364,7 +362,6 @@ def sent_heads(played):
     return heads
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", [build("ring", 5), build("one-peer-exponential", 4), ONE_WAY], ids=repr)
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_signatures_change_nothing_of_the_result(topology, order):

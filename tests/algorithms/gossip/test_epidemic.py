@@ -109,7 +109,6 @@ def test_as_many_are_left_out_of_a_round_as_the_paper_says(s, share):
     assert np.mean([96 - len(row) for row in rows]) / 96 == pytest.approx(share, rel=0.2, abs=5e-4)
 
 
-@pytest.mark.costly
 def test_so_it_does_when_it_is_played():
     n, s = 40, 4
     bits = PartitionSpec("bootstrap", examples_per_client=2)

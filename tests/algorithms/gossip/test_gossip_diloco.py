@@ -50,7 +50,6 @@ def by_torch(played):
     return torch.stack([theta.data for theta in thetas]).numpy()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4), build("one-peer-exponential", 4)], ids=repr)
 def test_it_is_torchs_optimizers_with_neighbours_between(topology):
     played = gossip(topology).play()

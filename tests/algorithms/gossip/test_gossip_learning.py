@@ -107,7 +107,6 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._neighbors),)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_it_is_merging_and_training_one_after_the_other(account):
     """Every node's model, replayed from what it was sent: x <- train((a x + b y) / (a + b))."""
@@ -129,7 +128,6 @@ def test_it_is_merging_and_training_one_after_the_other(account):
     assert merges > 10
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("account", ["proactive", "simple", "generalized", "randomized"])
 def test_nobody_sends_more_than_its_account_allows(account):
     played = learning(recast=noting, rounds=30, account=account, train=STILL).play()
@@ -141,7 +139,6 @@ def test_nobody_sends_more_than_its_account_allows(account):
         assert played.metric("tokens", seat)[-1] == role.account.tokens
 
 
-@pytest.mark.costly
 def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     """How many steps of others a model has seen, where each node may send as often."""
     ages = {}
@@ -151,7 +148,6 @@ def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     assert ages["randomized"] > 1.3 * ages["proactive"]
 
 
-@pytest.mark.costly
 def test_it_learns_digits():
     played = learning(
         build("full", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -164,7 +160,6 @@ def test_it_learns_digits():
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_links_that_break_lose_models_and_end_nothing(account):
     network = NetworkSpec(latency_ms=300, loss_every_seconds=10)
@@ -174,7 +169,6 @@ def test_links_that_break_lose_models_and_end_nothing(account):
     assert sum(event.participants - 1 for event in played.told(RoundEnded)) > 5
 
 
-@pytest.mark.costly
 def test_nodes_that_are_killed_come_back_and_the_others_go_on():
     played = learning(rounds=12, account="randomized")
     played.world.mortal = True

@@ -121,7 +121,6 @@ def test_what_cannot_be_read_is_refused():
         steps.parts.vector(Tensors(other, [memoryview(bytes(spec.nbytes)) for spec in other]))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_it_learns_with_half_of_the_bytes_and_the_report_says_so():
     tables = {

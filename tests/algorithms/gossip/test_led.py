@@ -61,7 +61,6 @@ def error(course, settings):
     return np.abs(last_models(played) - optimum()).max()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_it_reaches_the_optimum_of_all_with_ten_steps_in_a_round_where_others_agree_beside_it():
     assert error(LED, LedSettings(rounds=100, evaluators=0)) < 1e-4

@@ -69,7 +69,6 @@ def in_two_groups(played, kind):
     return played
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.slow
 @groups

@@ -95,7 +95,6 @@ def begun(n, rank_of_differences=10):
     return torch.cat([(left @ right).view(n, -1), torch.randn(n, 10, generator=chance)], dim=1)
 
 
-@pytest.mark.costly
 def test_a_ring_agrees_on_the_mean_whatever_the_rank():
     for rank, rounds in ((1, 200), (3, 80)):
         x = begun(8)
@@ -141,7 +140,6 @@ def test_models_that_are_equal_stay_so():
     assert pair.spread == 0 and not pair.steps[0]._learned, "nothing can be learned from a difference of zero"
 
 
-@pytest.mark.costly
 def test_it_learns_and_the_report_says_the_ratio():
     tables = {
         "course": {"name": "powergossip", "rounds": 12, "rank": 2}, "topology": {"family": "ring", "n": 6}, "seed": 7,

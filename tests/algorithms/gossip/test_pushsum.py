@@ -89,7 +89,6 @@ def test_without_learning_it_is_multiplication_by_the_column_stochastic_matrix(t
     check_mass(played, x)
 
 
-@pytest.mark.costly
 def test_nodes_that_wait_for_nobody_agree_on_the_mean():
     devices = DeviceSpec(examples_per_second=200, spread=0.5)
     played = pushsum(ONE_WAY, rounds=40, pace="free", train=STILL, devices=devices)
@@ -111,7 +110,6 @@ def test_on_a_regular_graph_it_is_dpsgd():
     np.testing.assert_allclose(ends(pushsum(topology, rounds=3).play()), ends(plain), atol=2e-5)
 
 
-@pytest.mark.costly
 def test_it_learns_digits_on_a_one_way_graph():
     played = pushsum(
         build("exponential", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -125,7 +123,6 @@ def test_it_learns_digits_on_a_one_way_graph():
 # -- links that break --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -170,7 +167,6 @@ async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_count
     np.testing.assert_allclose(ends(played), np.tile(x.mean(0), (2, 1)), atol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_a_partition_goes_on_with_the_mass_on_its_side_and_merges_by_mass(pace):
     """0 1 2 of a ring of 6 have other values than 3 4 5; x of all is as before when they have met again."""
@@ -200,7 +196,6 @@ def test_a_partition_goes_on_with_the_mass_on_its_side_and_merges_by_mass(pace):
 # -- nodes that go and come --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_who_leaves_hands_its_mass_to_a_neighbour(pace):
     played = pushsum(ONE_WAY, rounds=25, pace=pace, train=STILL, devices=SLOW)
@@ -256,7 +251,6 @@ def test_the_mass_of_a_crashed_node_is_missing_and_those_who_miss_it_say_how_muc
     assert any(reason.startswith("it is not linked, or late, with a mass of about 0.2") for reason in reasons)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_who_comes_back_without_a_state_has_no_mass_and_is_given_some(pace):
     played = pushsum(ONE_WAY, rounds=40, pace=pace, devices=SLOW)

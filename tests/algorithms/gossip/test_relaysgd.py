@@ -50,7 +50,6 @@ def test_the_mean_delay_is_that_over_all_pairs_of_seats(topology):
     assert slowness(topology) == pytest.approx(1 + np.mean(delays))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(("family", "pace"), [full("shallow-tree", 1.0), ("tree", 81 / 201)])
 def test_nine_get_as_far_as_with_a_server_where_the_learning_rate_makes_up_for_the_delay(family, pace):

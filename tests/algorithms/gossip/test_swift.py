@@ -63,7 +63,6 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._row),)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("discount", ["constant", "exponential"])
 @pytest.mark.parametrize("topology", [RING, build("star", 5)], ids=repr)
@@ -95,7 +94,6 @@ def test_it_is_the_average_of_what_is_there_and_what_was_learned(topology, disco
             assert any(np.allclose(letter.params, model, atol=2e-5) for model in posted[j][last[j] :])
 
 
-@pytest.mark.costly
 def test_nobody_waits_for_who_is_slow_or_for_slow_links():
     def slow(seat, roles):
         if seat == 1:
@@ -132,7 +130,6 @@ def spread(x):
     return float((x - x.mean(0)).norm())
 
 
-@pytest.mark.costly
 def test_without_learning_all_agree_within_what_they_began_with():
     played = swift(rounds=60, train=STILL, devices=UNEVEN)
     x = scattered(played)
@@ -161,7 +158,6 @@ def test_both_sides_of_a_partition_go_on_and_come_together_after_it():
     assert spread(torch.stack(played.params)) < 0.1 * spread(apart[0])
 
 
-@pytest.mark.costly
 def test_it_learns_digits():
     played = swift(
         build("torus", 9), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),

@@ -28,7 +28,6 @@ def matrix(size, degree):
     return w / w.sum(1, keepdims=True)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("degree", [2, 4])
 def test_it_is_gossip_of_a_few_models_that_are_at_other_nodes_in_each_round(degree):

@@ -74,7 +74,6 @@ def loss_of(setup: Setup, module: Any, seat: int, round: int, rows: Tensor, seed
     return functional.cross_entropy(module(x, previous).transpose(1, 2) if seat == 4 else module(x), y)
 
 
-@pytest.mark.costly
 def test_it_is_the_algorithm_of_the_paper() -> None:
     hierarchy = pytest.importorskip("scipy.cluster.hierarchy")
     setup, seats = course(), list(SOURCES)
@@ -140,7 +139,6 @@ def test_a_restart_in_any_round_of_both_stages_changes_nothing_while_clients_com
             assert torch.equal(restarted.broadcast_to(params, seat, round), steady.broadcast_to(params, seat, round))
 
 
-@pytest.mark.costly
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path) -> None:
     setup = course(rounds=3, assign_rounds=1)
     files = {seat: f"{TEXTS}:{name}" for seat, name in SOURCES.items()}

@@ -90,7 +90,6 @@ def of_two_kinds(seed, clients=8, numbers=10):
     return Dataset("kinds", x, y, ("no", "yes"), numbered[trains], numbered[~trains], numbered // rows, names)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(4), [0]))
 def test_where_clients_have_mixtures_it_serves_them_better_than_one_model_for_all_and_than_alone(seed):
     """Under the paper's assumption: what clients hold differs in how much there is of each of a few distributions."""

@@ -33,7 +33,6 @@ def test_it_is_the_loop_by_hand(course: dict[str, str], within: float) -> None:
     assert {"client_accuracy", "client_accuracy@3"} <= outcome.rounds[-1].metrics.keys() or course
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_hosts_and_restarts_give_the_same_models(tmp_path: Path) -> None:
     check_hosts_and_restarts(different("fedmd", train={"batch_size": 8}), tmp_path)

@@ -91,7 +91,6 @@ def test_different_models_share_prototypes(predict):
         torch.testing.assert_close(forward(model, outcome.own[seat], x)[0].softmax(1), logits.softmax(1))
 
 
-@pytest.mark.costly
 def test_hosts_and_restarts_give_the_same_models(tmp_path):
     check_hosts_and_restarts(different("fedproto", course={"predict": "prototype"}), tmp_path)
 

@@ -8,7 +8,6 @@ from tests.rounds.by_hand import descend, is_close, mask_of, small
 ROUNDS = 3
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("head_epochs", [1, 4])
 def test_the_head_is_trained_before_the_body_and_stays(head_epochs):

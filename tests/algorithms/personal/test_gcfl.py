@@ -61,7 +61,6 @@ def test_it_is_the_algorithm_of_the_paper():
     assert any(is_close(played.params[0], own[each[0]]) for each in clusters if len(each) == max(map(len, clusters)))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("never", [{"settled": 0.0}, {"apart": 100.0}, {"split_after": 7}, {"window": 8}])
 def test_without_a_split_it_has_the_bits_of_federated_averaging(never):

@@ -23,7 +23,6 @@ def curved(model, w, v, shard):
 SMOOTH = ModelSpec("logistic")
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("delta", [0.0, 0.02])
 def test_both_forms_are_those_of_the_paper(delta):
@@ -46,7 +45,6 @@ def test_both_forms_are_those_of_the_paper(delta):
         assert is_close(played.params[seat], found - INNER * gradient(model, found, shard))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_hessian_makes_a_difference():
     first, free = (

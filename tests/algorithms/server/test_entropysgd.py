@@ -69,7 +69,6 @@ def pitted(found, _):
     return ((found - 2).square() / 2 - torch.exp(-(found / 0.1).square() / 2)).mean()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_it_leaves_a_narrow_pit_for_a_wide_valley():
     """Averaging begins at the bottom of the pit, and stays there."""

@@ -420,7 +420,6 @@ def test_it_needs_a_hub():
 # -- it learns ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 def test_it_learns_digits_from_skewed_clients():
     """8 clients, Dirichlet(0.3), MLP 64-32-10: here 0.40, 0.89, 0.92 and 0.947 after 1, 5, 10 and 30 rounds."""
     played = Played(

@@ -68,7 +68,6 @@ def by_hand(done):
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [
@@ -168,7 +167,6 @@ def reached(course, settings):
     return max(seconds for seconds, _, event in done.events if isinstance(event, RoundEnded))
 
 
-@pytest.mark.costly
 def test_with_stragglers_it_takes_at_most_half_as_long():
     synchronous = reached(FEDAVG, FedAvgSettings())
     assert reached(FEDBUFF, FedBuffSettings(goal=4)) <= 0.5 * synchronous

@@ -26,7 +26,6 @@ def test_it_is_the_loop_by_hand() -> None:
     torch.testing.assert_close(outcome.own[3], fused[3])
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_hosts_and_restarts_give_the_same_models(tmp_path: Path) -> None:
     check_hosts_and_restarts(different("feddf", train={"batch_size": 8}, course={"fraction": 0.6}), tmp_path)

@@ -76,14 +76,12 @@ def test_a_client_that_comes_to_its_minimum_remembers_its_gradient():
         assert torch.allclose(own[seat], gradient(played, found, played.shards[seat].indices), rtol=0, atol=1e-4)
 
 
-@pytest.mark.costly
 def test_many_local_steps_lead_to_the_minimum_of_all():
     shared = {"rounds": 20, "weights": "equal", "evaluate": "none"}
     averaged = slope(FEDAVG, FedAvgSettings(**shared))
     assert slope(FEDDYN, FedDynSettings(**shared, alpha=0.1)) < averaged / 3
 
 
-@pytest.mark.costly
 def test_cohorts_lead_to_the_minimum_of_all_examples_though_some_clients_have_more():
     settings = FedDynSettings(rounds=80, fraction=0.5, alpha=1.0, weights="examples", evaluate="none")
     assert from_the_optimum(FEDDYN, settings, TrainSpec(epochs=5, lr=0.1, batch_size=100)) < 1e-3

@@ -34,7 +34,6 @@ def both(others: list[Tensor], z: Tensor) -> Tensor:
     return nt_xent(z) + (2 * nt_xent(z, torch.cat(others)) if others else 0)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_projections_of_the_others_are_negatives_in_the_next_round() -> None:
     setup = course("fedgc", course={"rounds": 3, "projections": 4, "contrast": 2.0})
@@ -63,7 +62,6 @@ def test_a_client_gets_equally_many_of_each_other_also_after_a_restart() -> None
         assert got.sum(0)[:5].tolist() == [0, 0, 2, 1, 2]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_hosts_end_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     setup = course("fedgc", data={"subsample": 0.1})

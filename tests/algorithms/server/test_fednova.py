@@ -61,7 +61,6 @@ def reference(played, rounds):
     return params.float()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("more", [{}, {"momentum": 0.5}, {"proximal": 0.5}, {"momentum": 0.5, "proximal": 0.5}])
 def test_a_course_is_normalized_averaging(more):
     played = Played(FEDNOVA, FedNovaSettings(rounds=3, evaluate="none"), build("star", 4), **SKEWED)
@@ -86,7 +85,6 @@ def test_who_takes_more_steps_counts_for_more_only_without_it():
     assert (played.params[0] - plain.params[0]).abs().max() > 1e-2
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(6), [0]))
 def test_on_quadratics_it_comes_to_the_optimum_where_averaging_does_not(seed):
     """A client goes 1 - (1 - lr)^steps of the way to where it wants to be; who goes further counts for more, unless

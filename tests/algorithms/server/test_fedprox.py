@@ -81,7 +81,6 @@ def test_two_pulls_are_one_too_many():
         fedprox(train=TrainSpec(proximal=0.1)).play()
 
 
-@pytest.mark.costly
 def test_on_quadratics_the_pull_takes_many_local_steps_nearer_to_the_optimum():
     """With curvature h a client goes h / (h + mu) of the way where it is held, and all of it where it is not, if it has
     the steps: then the flattest loss counts for as much as the steepest.

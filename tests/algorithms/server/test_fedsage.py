@@ -142,7 +142,6 @@ def test_clients_may_miss_any_stage():
     assert outcome.rounds[-1].metrics["accuracy"] > 0.7 > outcome.rounds[3].metrics["accuracy"]
 
 
-@pytest.mark.costly
 async def test_hosts_end_with_the_model_of_the_simulation(tmp_path):
     source = site_files(tmp_path)
     config = course(course={"evaluate": "clients"}, data={"source": source}, partition={"scheme": "own"})

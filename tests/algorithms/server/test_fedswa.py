@@ -16,7 +16,6 @@ def averaged(rounds, **settings):
     return Played(FEDSWA, FedSwaSettings(rounds=rounds, evaluate="none", **settings), build("star", 4)).play()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_result_is_the_mean_of_the_last_models_of_federated_averaging():
     models = {
@@ -50,7 +49,6 @@ def test_settings_that_make_no_sense(wrong):
         FedSwaSettings(**wrong)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(3), [0]))
 def test_where_steps_are_noisy_the_average_is_nearer_to_the_optimum_than_the_last_model(seed):

@@ -47,7 +47,6 @@ def by_hand(received, shard, seed, settings):
     return w
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "variant",

@@ -104,7 +104,6 @@ def test_settings_that_make_no_sense():
             Played(QFEDAVG, QFedAvgSettings(), build("star", 3), train=train).play()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(("q", "found"), [(0.0, 0.25), full(1.0, 0.409), (5.0, 0.475)])
 def test_on_quadratics_the_more_it_counts_the_evener_are_the_losses(q, found):

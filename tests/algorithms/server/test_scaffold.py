@@ -82,7 +82,6 @@ def slope(course, settings):
     return float(torch.stack(slopes).mean(0).norm())
 
 
-@pytest.mark.costly
 def test_many_local_steps_lead_to_the_minimum_of_all():
     """Averaging stops where the clients' ways cancel out, which is somewhere else."""
     shared = {"rounds": 20, "weights": "equal", "evaluate": "none"}
@@ -90,7 +89,6 @@ def test_many_local_steps_lead_to_the_minimum_of_all():
     assert slope(SCAFFOLD, ScaffoldSettings(**shared)) < averaged / 3
 
 
-@pytest.mark.costly
 def test_cohorts_lead_to_the_minimum_of_all_examples_though_some_clients_have_more():
     settings = ScaffoldSettings(rounds=80, fraction=0.5, evaluate="none")
     assert from_the_optimum(SCAFFOLD, settings, TrainSpec(epochs=5, lr=0.1, batch_size=100)) < 1e-3

@@ -80,7 +80,6 @@ def lstm(folder: Path) -> Workload:
     return changed("lstm", {"course.rounds": 4}, examples=messages, sites=(160, 80, 40), tests=200)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("tiny", [full(resnet), minilm, full(lora), gpt, lstm])
 def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
@@ -89,7 +88,6 @@ def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Worklo
     assert keeps_up(found), found
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_with_16_and_8_bits_the_error_is_noticed_and_does_no_harm(tmp_path: Path) -> None:
     short, narrow = compare(lstm(tmp_path), tmp_path, bits=(16, 8))

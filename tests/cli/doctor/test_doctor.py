@@ -178,7 +178,6 @@ async def mute() -> AsyncIterator[tuple[str, asyncio.Semaphore]]:
     await asyncio.wait(visits)
 
 
-@pytest.mark.costly
 async def test_a_port_that_accepts_and_says_nothing(doctor: Any) -> None:
     async with mute() as (address, _):
         found = await doctor(address, seconds=1.0)
@@ -402,7 +401,6 @@ async def test_a_course_file_is_what_all_should_have(home: Path, capsys: pytest.
     assert f"not {right[:8]}" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 async def test_interrupted_it_ends_at_once_and_quietly(home: Path) -> None:
     command = (sys.executable, "-W", "error", "-c", "from p2pfl.cli.main import run; run()", "doctor")
     pipe = asyncio.subprocess.PIPE
@@ -433,7 +431,6 @@ async def test_the_course_file_of_a_script_is_checked(home: Path, capsys: pytest
         doctor_command(arguments)
 
 
-@pytest.mark.costly(but=["star"])
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 async def test_a_visit_disturbs_no_run(
     topology: str, doctor: Any, home: Path, caplog: pytest.LogCaptureFixture

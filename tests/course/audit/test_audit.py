@@ -85,7 +85,6 @@ def test_only_rounds_with_the_seat_count_also_in_a_sum() -> None:
     assert rounds[0] == rounds[1] and 0 < len(rounds[0]) < 6
 
 
-@pytest.mark.costly
 def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
     setup = course(train={"batch_size": 1})
     found = audited(setup).run("inversion of one step")
@@ -99,7 +98,6 @@ def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
         torch.testing.assert_close(pixels[..., 0], found.pairs.true[0, 0], atol=0.01, rtol=0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", full("dpsgd")])
 def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     privacy = {"mode": "ldp", "unit": "example", "epsilon": 3.0, "deterministic_noise": True}
@@ -111,7 +109,6 @@ def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     assert (private.outcome, private.score, clipped.outcome) == ("failed", 0, "succeeded")
 
 
-@pytest.mark.costly
 def test_a_search_recovers_the_digit_of_a_cnn() -> None:
     assert audited(course(model={"name": "cnn", "hidden": [32]})).run("inversion").score == 1
 
@@ -130,7 +127,6 @@ def test_an_exact_row_counts_though_guesses_come_near_other_rows() -> None:
     assert audited(setup).run("inversion").score == 1
 
 
-@pytest.mark.costly
 def test_classes_are_drawn_unless_there_is_noise() -> None:
     tables = {"topology": {"n": 3}, "train": {}, "model": {"name": "logistic"}}
     courses = (course({"rounds": 2}, **tables, privacy=each) for each in ({}, NOISE))
@@ -138,7 +134,6 @@ def test_classes_are_drawn_unless_there_is_noise() -> None:
     assert (plain.outcome, noised.outcome) == ("succeeded", "failed")
 
 
-@pytest.mark.costly
 def test_a_property_is_inferred_unless_there_is_noise() -> None:
     tables = {"topology": {"n": 3}, "train": {}, "data": {"source": str(HEART), "label": "ill"}}
     secret = {**NOISE, "deterministic_noise": False}  # else each repeated round would have the same noise
@@ -147,7 +142,6 @@ def test_a_property_is_inferred_unless_there_is_noise() -> None:
     assert noised.score is not None and plain.score is not None and noised.score < 0.96 < plain.score
 
 
-@pytest.mark.costly
 def test_the_page_has_the_row_of_a_patient_in_its_units(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = HEART.read_text().splitlines()
     (tmp_path / "h.csv").write_text("\n".join([lines[0].replace("rate", "<b>rate"), *lines[1:]]))
@@ -164,7 +158,6 @@ def test_the_page_has_the_row_of_a_patient_in_its_units(tmp_path: Path, capsys: 
     assert "&lt;b&gt;rate" in page and "<b>" not in page and "http" not in page and "Only an epsilon" in page
 
 
-@pytest.mark.costly
 def test_output_and_page_name_the_epsilon_and_its_limit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = ["--data", str(tmp_path / "h.csv"), "--label", "ill", "--partition.scheme", "iid", "--topology.n", "3"]
     noise = "--privacy.mode ldp --privacy.unit example --privacy.epsilon 3 --train.steps 1 --course.rounds 1"

@@ -25,7 +25,6 @@ def findings(folder: Path, theirs: dict[str, Any], **course: Any) -> list[Any]:
     return [audit.run(name) for name in audit.attacks]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("theirs", [FLAGS, NUMBERS])
 def test_scores_show_whole_rows_only_in_a_course_that_says_so(tmp_path: Path, theirs: dict[str, Any]) -> None:
     whole, _, _ = findings(tmp_path, theirs, rounds=6, columns_per_score=0)
@@ -34,7 +33,6 @@ def test_scores_show_whole_rows_only_in_a_course_that_says_so(tmp_path: Path, th
     assert whole.score < 0.25 and labels.outcome == "failed"
 
 
-@pytest.mark.costly
 def test_a_party_with_many_columns_recovers_labels(tmp_path: Path) -> None:
     many = {f"c{at}": each for at, each in enumerate(np.random.default_rng(1).normal(size=(300, 500)))}
     labels = findings(tmp_path, many, **OPEN)[2]

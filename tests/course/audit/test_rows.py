@@ -43,7 +43,6 @@ def audited(name: str, frame: pl.DataFrame, data: dict[str, Any] | None = None, 
     return audit
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [{}, full({"min_rows": 0})])
 def test_deep_boosted_trees_show_most_rows_and_stumps_none(course: dict[str, Any]) -> None:
     deep = audited("boost", patients(), depth=6, bins=256, rounds=40, **course).run("whole rows")
@@ -51,7 +50,6 @@ def test_deep_boosted_trees_show_most_rows_and_stumps_none(course: dict[str, Any
     assert not audited("boost", patients(), depth=1, bins=4, rounds=10).recovered()[0]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "label"), [("forest", "rare"), ("boost", "number"), ("forest", "number"), ("boost", "three")]
 )
@@ -67,7 +65,6 @@ def test_other_trees_show_whole_rows(name: str, label: str) -> None:
     assert len(values) >= len(whole) > 5
 
 
-@pytest.mark.costly
 def test_trees_show_rows_of_a_table_with_persons_too() -> None:
     frame = patients().with_columns(patient=np.arange(ROWS) // 2)
     assert audited("boost", frame, {"person": "patient"}, depth=6, bins=256, rounds=30).run("single values").score > 0.3
@@ -95,7 +92,6 @@ def test_statistics_show_single_values_and_the_only_row_that_lacks_one() -> None
     assert [*audited("statistics", twins, {"label": ""}, by="sex").recovered()[0]] == [PLANTED]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "poisson"])
 def test_glm_shows_the_row_in_which_two_terms_differ(family: str) -> None:
     frame = patients().with_columns(y=patients()["y"] * (1 if family == "binomial" else 3))
@@ -111,7 +107,6 @@ def test_glm_shows_the_row_in_which_two_flags_meet() -> None:
     assert [[*each] for each in audited("glm", frame).recovered()] == [[], [30]]
 
 
-@pytest.mark.costly
 def test_survival_shows_single_times_and_with_exact_ones_whole_rows() -> None:
     times = np.random.default_rng(1).integers(1, 900, ROWS)
     frame, data = patients().with_columns(days=times), {"time": "days"}
@@ -132,7 +127,6 @@ def with_noise(name: str, epsilon: float, rows: int) -> TableAudit:
     return audit
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["boost", "statistics", "kaplan-meier", "kmeans", "glm"])
 def test_no_row_shows_at_epsilon_1_though_the_same_attacks_read_the_totals_without_their_noise(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -146,7 +140,6 @@ def test_no_row_shows_at_epsilon_1_though_the_same_attacks_read_the_totals_witho
     assert name == "statistics" or any(len(guess.spans) > 1 for _, guess in guesses), "from the method's own sums"
 
 
-@pytest.mark.costly
 def test_the_terminal_the_json_and_the_page_have_the_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -41,7 +41,6 @@ def kept_weight(home: Path, seat: int) -> float:
     return float(load_file(file)["weight"][0])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [SERVER, PEERS], ids=["server", "peers"])
 @pytest.mark.parametrize("late_loss", [1e6, math.nan])
 async def test_each_client_that_trains_fails(tmp_path: Path, course: str, late_loss: float) -> None:

@@ -98,7 +98,6 @@ def trained_by(text: str, net: nn.Module, tmp_path: Path):
     return vector, told
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("text", [AS_LIST, BY_NAME], ids=["list", "names"])
 def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path) -> None:
     vector, told = trained_by(text, net := Tangled(), tmp_path)
@@ -190,7 +189,6 @@ async def joined(home: Path, peer: str, name: str) -> Running:
     return Running(await asyncio.create_subprocess_exec(*command, *places(home), "--json", stdout=PIPE, stderr=PIPE))
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*FLOWER_CLIENT)
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
@@ -211,7 +209,6 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
     assert metrics["client_loss"] < 1.5
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*FLOWER_CLIENT)
 async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:

@@ -434,7 +434,6 @@ def test_records_that_cannot_be_read_never_reach_the_app():
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded

@@ -42,7 +42,6 @@ async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: floa
             torch.testing.assert_close(flat(weights), outcome.own.get(seat, outcome.params), atol=within, rtol=0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", CELLS)
 async def test_a_cell_that_runs(name: str, tmp_path: Path) -> None:
     await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step)
@@ -58,7 +57,6 @@ def test_the_other_cells_are_refused(name: str) -> None:
     assert offered == (not refusal("without torch", name))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("settings", "within"),
     [

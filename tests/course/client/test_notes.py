@@ -27,7 +27,6 @@ async def play(home: Path, course: str, *fits: Callable[..., Any], **options: An
         await run
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "more"),
     [('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
@@ -75,7 +74,6 @@ async def test_an_update_of_few_rows_stays_without_a_policy_file(tmp_path: Path)
     assert Reveals.UPDATE not in sent(tmp_path, 1)
 
 
-@pytest.mark.costly
 async def test_a_site_that_is_nearly_the_whole_secure_sum_stops_or_is_told(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog
 ) -> None:
@@ -90,7 +88,6 @@ async def test_a_site_that_is_nearly_the_whole_secure_sum_stops_or_is_told(
     assert (capsys.readouterr().out + caplog.text).count("of the weight of the masked sum of round 1") == 1
 
 
-@pytest.mark.costly
 async def test_clients_without_a_list_are_told_so_but_not_their_server(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,7 +18,7 @@ from tests.course.hosting.kit import course, patients
 from tests.end_to_end.process import places
 from tests.node.kit import Log
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 VICTIM = 3
 OTHERS = (0, 1, 2)
 EXACT = "--single-rows"  # a site holds out too few rows to pool a verdict in groups

@@ -62,7 +62,6 @@ class Hub(Sites):
         return parts_of(enrolled.setup, 0), [line for line in self.lines["hub"] if "has changed" in line]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("numbers", "said"),
     [

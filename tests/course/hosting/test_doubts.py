@@ -41,7 +41,6 @@ async def test_a_host_stops_until_it_has_the_line(tmp_path, capsys, name, line):
     assert "; if it" not in "".join(capsys.readouterr())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["glm", "fedavg"])
 async def test_grams_at_one_host_are_not_blamed_on_the_two_with_kilograms(tmp_path, name):
     grams = with_fault(lambda columns: {"kg": [each * 1000 for each in columns["kg"]]})

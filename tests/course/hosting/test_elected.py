@@ -20,7 +20,6 @@ def elected(topology: dict[str, Any], **settings: Any) -> Config[Any]:
     return course(course=usual | settings, topology=topology, model={"name": "logistic"})
 
 
-@pytest.mark.costly
 async def test_a_follower_shows_each_round_although_it_is_not_always_asked(tmp_path: Path) -> None:
     async with running(tmp_path, elected({"n": 4}, fraction=0.3)) as sites:
         for name in ("hub", "a", "b", "c"):
@@ -35,7 +34,6 @@ async def test_a_follower_shows_each_round_although_it_is_not_always_asked(tmp_p
     assert [row["round"] for row in rows_of(recorded.read_bytes())] == list(range(1, 21))
 
 
-@pytest.mark.costly
 async def test_a_minority_says_whom_it_waits_for(tmp_path: Path) -> None:
     async with running(tmp_path, elected({"n": 4})) as sites:
         for name in ("hub", "ann", "bob", "cleo"):
@@ -50,7 +48,6 @@ async def test_a_minority_says_whom_it_waits_for(tmp_path: Path) -> None:
         assert len({await task for task in sites.tasks.values()}) == 1
 
 
-@pytest.mark.costly
 async def test_an_open_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     async with running(tmp_path, elected({"open": True, "least": 3}, rounds=45)) as sites:
         for name in ("hub", "ann", "bob"):

@@ -314,7 +314,6 @@ def test_where_a_host_keeps_its_files_is_no_part_of_the_course() -> None:
     assert course_hash(here) != course_hash(from_mapping(course | {"data": {"source": "digits"}}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("field", ["model.name", "course.name"])
 async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tmp_path: Path, field: str) -> None:
     """Also with data of its own, and after a restart."""
@@ -358,7 +357,6 @@ def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:
         check_model(course_of("b.csv", "age,label\n" + "1,ill\n2,well\n" * 20)[0], course)
 
 
-@pytest.mark.costly
 async def test_hosts_agree_on_columns_and_classes_by_their_names(tmp_path: Path) -> None:
     rows = [(age, age % 7, "ill" if age % 2 else "well") for age in range(20, 60)]
     files = {
@@ -420,7 +418,6 @@ async def test_the_first_host_may_have_no_data(tmp_path: Path, scheme: str) -> N
         end(after)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("older", [False, True])
 async def test_a_run_scales_features_as_it_did_when_it_began(tmp_path: Path, older: bool) -> None:
     """One that an older p2pfl began did not, and is still found by the same course file."""
@@ -446,7 +443,6 @@ async def test_a_run_scales_features_as_it_did_when_it_began(tmp_path: Path, old
     assert after.setup.dataset.scaling == (None if older else before.setup.dataset.scaling)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("algorithm", "needed"), [("fedavg", False), ("dpsgd", True), ("fedper", True)])
 async def test_existing_weights_are_needed_where_no_server_sends_them(
     algorithm: str, needed: bool, tmp_path: Path

@@ -17,7 +17,6 @@ ALLOWS = {"hosts_may_set": ["batch_size", "lr", "steps"], "rounds": 2}
 OWN = {1: {"batch_size": 8, "lr": 0.03}, 2: {}, 3: {"steps": 2}}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_simulation_of_the_hubs_folder_repeats_the_run(tmp_path, name) -> None:
     config = course(course=ALLOWS | {"name": name})
@@ -67,7 +66,6 @@ async def test_a_secure_sum_of_sites_that_may_train_differently_needs_consent(tm
         await sites.enrol(node, unequal_sums=True)
 
 
-@pytest.mark.costly
 async def test_a_restart_keeps_the_settings_and_a_fresh_start_replaces_them(tmp_path) -> None:
     sites, own = Sites(tmp_path, course(course=ALLOWS)), LocalData(train={"lr": 0.5})
     async with sites.node("hub") as hub:
@@ -83,7 +81,6 @@ async def test_a_restart_keeps_the_settings_and_a_fresh_start_replaces_them(tmp_
         assert host_trains(folder) == {}
 
 
-@pytest.mark.costly
 async def test_a_site_confirms_its_settings_once(tmp_path) -> None:
     sites = Sites(tmp_path, course(course=ALLOWS))
     async with sites.node("hub") as hub, sites.node("a") as a, sites.node("b") as b:

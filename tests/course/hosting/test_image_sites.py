@@ -31,7 +31,6 @@ async def enrolled(folder, config, seats):
     return hosts, sites.told["site2"] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "seats", "sums"),
     [
@@ -51,7 +50,6 @@ async def test_hosts_scale_scans_alike(tmp_path, tables, seats, sums):
     assert torch.equal(hosts["site2"].setup.dataset.x, prepare(config).shards[2].dataset.x)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("labels", [[], NAMES])
 @pytest.mark.parametrize(("shallow", "sums"), [(1, set()), (2, {Reveals.MASKED_SUMS})])
 async def test_the_depth_of_the_first_site_decides_whether_all_add(tmp_path, labels, shallow, sums):

@@ -51,7 +51,6 @@ def predicted(file: Path) -> dict[str, str]:
         return {row["id"]: row["probability yes"] for row in csv.DictReader(lines)}
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     "algorithm",

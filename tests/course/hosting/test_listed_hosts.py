@@ -91,7 +91,6 @@ async def equal_sites(base: Path, config: Config[Any] | None = None) -> AsyncIte
         await sites.stop(*sites.tasks)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", COURSES)
 async def test_a_majority_founds_one_run_that_each_restart_resumes(tmp_path: Path, kind: str) -> None:
     async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
@@ -169,7 +168,6 @@ async def test_a_founder_that_has_missed_the_end_of_its_run_joins_the_next(tmp_p
         assert await sites.one_run(*LISTED) == second
 
 
-@pytest.mark.costly
 async def test_a_host_does_not_leave_its_run_for_that_of_a_minority(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start(*LISTED)
@@ -204,7 +202,6 @@ async def test_listed_clients_wait_for_a_hub_that_is_still_loading(tmp_path: Pat
         assert await sites.one_run("a", "b") == run
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["server", "elected", "gossip"])
 async def test_the_list_decides_the_seats_whatever_the_order_of_starting(tmp_path: Path, kind: str) -> None:
     async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
@@ -251,7 +248,6 @@ async def test_a_host_with_another_course_names_the_settings(tmp_path: Path, is_
         await sites.one_run("b", "c")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "options", "field"),
     [
@@ -306,7 +302,6 @@ async def test_a_dry_run_needs_no_other_host(tmp_path: Path) -> None:
     assert review.terms.algorithm == "fedavg" and not (tmp_path / "a").exists()
 
 
-@pytest.mark.costly(but=["elected"])
 @pytest.mark.parametrize("kind", COURSES)
 async def test_hosts_without_ports_ask_for_ids_and_then_found_a_run_and_resume_it(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch

@@ -80,7 +80,6 @@ async def test_no_training_row_of_any_earlier_data_becomes_a_test_row(tmp_path):
             trained |= rows(learner.at(1).shard)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "spoil",
     [

@@ -93,7 +93,6 @@ async def running(base: Path, config: Config[Any]) -> AsyncIterator[OpenSites]:
             await sites.stop(name)
 
 
-@pytest.mark.costly
 async def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     async with running(tmp_path, open_course(rounds=24, finish="agree")) as sites:
         sites.start("hub")
@@ -120,7 +119,6 @@ async def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None
     assert all(change.text in status_text(status) for change in status.turnover.changes)
 
 
-@pytest.mark.costly
 async def test_a_killed_node_resumes_through_another_node(tmp_path: Path) -> None:
     async with running(tmp_path, open_course(rounds=16)) as sites:
         for name in ("hub", "a", "b"):

@@ -15,7 +15,7 @@ from tests.course.traps import Trap
 from tests.manual.test_own_requests import written
 from tests.rounds.test_own_halves import TRAIN, own
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 OWN_CODE = OwnCode(fit=print, score=None, check=lambda course: None, entered=lambda *given: None)  # never trains
 
 

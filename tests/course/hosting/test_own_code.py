@@ -72,7 +72,6 @@ async def adding(home: Path, address: str, *, examples: int = 20, **options: Any
     return [*seen, float(bias_of(final)[0])]
 
 
-@pytest.mark.costly
 @sockets
 @pytest.mark.parametrize(
     ("course", "options"),
@@ -114,7 +113,6 @@ async def test_a_peer_never_trains_on_digits_that_the_course_does_not_name(tmp_p
             await run
 
 
-@pytest.mark.costly
 @sockets
 async def test_a_function_without_a_model_ends_both_with_a_message(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR, "--without-data") as (address, run):
@@ -151,7 +149,6 @@ async def test_a_function_gossips_with_an_ordinary_node_and_imports_nothing(tmp_
     ]
 
 
-@pytest.mark.costly
 @sockets
 async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     noisy = STAR.replace('evaluate = "clients"', "") + LOGISTIC + '[privacy]\nmode = "ldp"\nepsilon = 2.0\n'
@@ -166,7 +163,6 @@ async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     assert Reveals.OWN_MODEL not in sent(tmp_path / "few", 1)
 
 
-@pytest.mark.costly
 @sockets
 @pytest.mark.parametrize(
     ("course", "said"),
@@ -195,7 +191,6 @@ async def test_a_node_cannot_wait_for_the_model_of_a_script(course: str, tmp_pat
         p2pfl.prepare(p2pfl.load_config(tmp_path / "course.toml"))
 
 
-@pytest.mark.costly
 @sockets
 async def test_a_restarted_server_without_data_goes_on_and_exports_its_last_round(tmp_path: Path) -> None:
     listen = ("--without-data", "--listen", f"127.0.0.1:{free_port()}")
@@ -227,7 +222,6 @@ async def test_a_restarted_server_without_data_goes_on_and_exports_its_last_roun
     assert final["bias"][0] == pytest.approx(seen[0] + 3)
 
 
-@pytest.mark.costly
 @sockets
 async def test_the_server_cannot_compute_what_a_function_draws(tmp_path: Path) -> None:
     async def drawn(name: str, **policy: Any) -> list[float]:

@@ -113,7 +113,6 @@ def party(seat: int) -> dict[str, list[Any]]:
 MANUAL = courses_of_the_manual()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", MANUAL)
 async def test_each_course_of_the_manual_uses_all_rows_of_each_host(tmp_path, capsys, name):
@@ -141,7 +140,6 @@ async def test_each_course_of_the_manual_uses_all_rows_of_each_host(tmp_path, ca
     assert data is party or ("common test rows" not in said and "names no partition.scheme" in said)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("tables", [GOSSIP, STATISTICS], ids=["training", "statistics"])
 async def test_a_given_scheme_divides_each_file_and_all_hosts_say_so(tmp_path, capsys, tables):
@@ -153,7 +151,6 @@ async def test_a_given_scheme_divides_each_file_and_all_hosts_say_so(tmp_path, c
     assert said.count("WARNING: partition.scheme is 'iid'") == 2, "those that have not named it"
 
 
-@pytest.mark.costly(but=["training-listed"])
 @pytest.mark.sockets
 @pytest.mark.pairings
 @pytest.mark.parametrize("way", ["hub", "all", "listed"])

@@ -105,7 +105,6 @@ async def started(sites: NarratedSites) -> AsyncIterator[NarratedSites]:
             await sites.stop(name)
 
 
-@pytest.mark.costly
 async def test_the_leader_and_the_others_show_their_own_loss_and_all_peers(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, evaluate_every=3)) as sites:
         await sites.round("ann", 5)
@@ -128,7 +127,6 @@ async def test_the_leader_and_the_others_show_their_own_loss_and_all_peers(tmp_p
         assert (stored.metric, [point.round for point in stored.curve]) == ("loss", [3, 6, 8])
 
 
-@pytest.mark.costly
 async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -144,7 +142,6 @@ async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     assert ["was not measured" in record.getMessage() for record in caplog.records] == [True]
 
 
-@pytest.mark.costly
 async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, rounds=10)) as sites:
         await sites.round("ann", 2)
@@ -159,7 +156,6 @@ async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
         assert news == [f"{slow} is slow", "all keep up again"]
 
 
-@pytest.mark.costly
 async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, rounds=16)) as sites:
         await sites.round("ann", 4)
@@ -177,7 +173,6 @@ async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) 
         await sites.end()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [PEERS, {"server_trains": True}], ids=["peers", "server"])
 async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -33,7 +33,6 @@ async def described(tmp_path: Path, table: str, tables: dict[str, Any], **policy
             await asyncio.wait([founding])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "policy", "towns", "classes"),
     [

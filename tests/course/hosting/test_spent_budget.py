@@ -25,7 +25,6 @@ def spend(ledgers: Path) -> None:
         ledger.charge("earlier", 0, Spent(4.0), 0.0, 1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("of_table", [True, False])
 async def test_a_site_without_a_round_left_refuses_and_keeps_no_seat(of_table: bool, tmp_path: Path) -> None:
     table = patients(tmp_path / "p.csv") if of_table else ""

@@ -19,7 +19,6 @@ def options(tmp_path: Path, **more: object) -> NodeOptions:
     return NodeOptions(identity=tmp_path / "identity.key", **given)  # type: ignore[arg-type]  # by name
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 async def test_who_was_killed_after_its_report_tells_it_again_and_then_begins_anew(tmp_path: Path) -> None:

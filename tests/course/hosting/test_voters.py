@@ -118,7 +118,6 @@ async def voters(base: Path, config: Config[Any], listed: tuple[str, ...] = ()) 
         await sites.stop(*sites.tasks)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @both_kinds
 @pytest.mark.parametrize("again", [("b",), ("hub", "a", "b")], ids=["one", "all"])
@@ -141,7 +140,6 @@ async def test_an_author_that_has_missed_the_end_fetches_it(tmp_path: Path) -> N
         assert await sites.tasks["hub"] == result
 
 
-@pytest.mark.costly
 @both_kinds
 async def test_a_result_needs_the_signatures_of_a_majority(tmp_path: Path, topology: dict[str, Any]) -> None:
     async with voters(tmp_path, elected(topology, rounds=6)) as sites:
@@ -168,7 +166,6 @@ async def test_only_members_get_a_result(tmp_path: Path) -> None:
                 await hub.ask(FetchLastRound(run))
 
 
-@pytest.mark.costly
 async def test_only_fresh_leaves_an_unfinished_run(tmp_path: Path) -> None:
     async with voters(tmp_path, elected(CLOSED)) as sites:
         sites.start(*ALL)
@@ -189,7 +186,6 @@ async def test_only_fresh_leaves_an_unfinished_run(tmp_path: Path) -> None:
         await sites.until(lambda: sites.marks["c"].run == sites.marks["hub"].run)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("hub-open")
 @both_kinds
 @pytest.mark.parametrize("name", ["hub", "b"])
@@ -238,7 +234,6 @@ async def test_an_author_that_has_lost_its_folder_gives_no_seat_away(tmp_path: P
             await sites.tasks["stranger"]
 
 
-@pytest.mark.costly
 async def test_a_voter_without_its_folder_completes_no_majority(tmp_path: Path) -> None:
     async with voters(tmp_path, elected(CLOSED)) as sites:
         sites.start(*ALL)
@@ -258,7 +253,6 @@ async def test_a_voter_without_its_folder_completes_no_majority(tmp_path: Path) 
         assert sites.roles["b"].consensus.voter.rounds >= rounds + 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("n", [2, 3])
 async def test_a_run_begins_although_all_its_peers_have_taken_their_seats_twice(tmp_path: Path, n: int) -> None:
     async with voters(tmp_path, elected({"n": n}, rounds=2)) as sites:

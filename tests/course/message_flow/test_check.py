@@ -87,7 +87,6 @@ def test_flow_of_federated_averaging() -> None:
     }
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_course_with_an_elected_coordinator_is_sound() -> None:
     flow = check_course(ALGORITHMS["fedavg"], FedAvgSettings(coordinator="elect"))

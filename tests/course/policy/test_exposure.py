@@ -86,7 +86,6 @@ def test_a_policy_demands_its_column_of_persons():
     assert not broken(policy, named) + broken(policy, named, {"data": {"person": "id"}}, person="Patient")
 
 
-@pytest.mark.costly(but=["options0-plain"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "column"),

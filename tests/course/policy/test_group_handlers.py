@@ -206,7 +206,6 @@ def test_each_handler_has_a_probe():
     assert {kind for role in ROLES for _, kind in handled_by(role)} == set(PROBES)
 
 
-@pytest.mark.costly(but=["Admit"])
 @pytest.mark.parametrize("kind", PROBES)
 async def test_a_handler_answers_only_those_who_may_ask_and_gives_no_value_without_a_mask(kind, monkeypatch):
     """The same request is answered for the first who may send it, so a refusal is not due to its content."""

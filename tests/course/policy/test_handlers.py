@@ -557,7 +557,6 @@ async def prove(proofs, setup, seats):
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["scaffold-list"])
 @pytest.mark.parametrize(
     ("name", "choose"),
     [

@@ -324,7 +324,6 @@ def cases():
                 yield pytest.param(*case, id=name, marks=() if is_usual else pytest.mark.full)
 
 
-@pytest.mark.costly(but=["server, plain, plain"])
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("engine", "sums", "noise", "hub_has_data"), list(cases()))
 async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noise, hub_has_data):
@@ -342,7 +341,6 @@ async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noi
     assert federation.unrecorded() == set()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypatch, name):

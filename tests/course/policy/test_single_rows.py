@@ -203,7 +203,6 @@ def test_every_method_has_a_declaration_and_a_case():
     assert tables == {case.course["name"] for case in CASES.values()}
 
 
-@pytest.mark.costly(but=["boost"])
 @pytest.mark.parametrize("name", CASES)
 def test_totals_show_a_row_only_where_that_is_declared(name):
     case, run = CASES[name], honest(name)

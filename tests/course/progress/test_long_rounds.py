@@ -89,7 +89,6 @@ def test_a_simulation_shows_the_training_and_its_step(tmp_path: Path, capsys: py
         assert re.search(r"round 2 after 40 s: training 2 of 2, step \d+ of 23", text)
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("slow")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_worker_processes_show_their_steps_but_keep_json_clean(
@@ -123,7 +122,6 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
     assert "round 5 after 10 s: step 11 of 15" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("slow")
 def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -86,7 +86,6 @@ def test_a_training_that_leaves_sites_out_cannot_be_described(tmp_path):
         load_config(training(tmp_path, privacy="plain", fraction=0.5), "statistics")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("family", [full("star"), "full"])
 async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_path, family):

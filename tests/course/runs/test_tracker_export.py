@@ -67,7 +67,6 @@ def test_examples() -> None:
     assert doctest.testmod(trackers).failed == 0
 
 
-@pytest.mark.costly
 def test_tensorboard(folder: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     said = play_twice(folder, "tensorboard")
@@ -81,7 +80,6 @@ def test_tensorboard(folder: Path) -> None:
     assert all(path.stat().st_mode & 0o077 == 0 for path in folder.glob("events*"))
 
 
-@pytest.mark.costly
 def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     where = folder.parents[1].as_uri() + "/store"
     monkeypatch.setenv("MLFLOW_TRACKING_URI", where)
@@ -100,7 +98,6 @@ def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(each.step, each.value) for each in history] == [(1, 0.25), (2, 0.5), (3, 0.75)]
 
 
-@pytest.mark.costly
 def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     records = pytest.importorskip("wandb.proto.wandb_internal_pb2")
     said = play_twice(folder, "wandb")
@@ -120,7 +117,6 @@ def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     assert [(row["_step"], row["eval/f1"]) for row in rows] == [(1, 0.25), (2, 0.5), (3, 0.75)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("error", "status", "code"), [(ValueError, "FAILED", 1), (KeyboardInterrupt, "KILLED", 255)])
 def test_a_script_that_has_not_finished_is_marked(folder, monkeypatch, error, status, code) -> None:
     where = folder.parents[1].as_uri() + "/store"
@@ -160,7 +156,6 @@ tracker.end({{}}, "killed")
 """
 
 
-@pytest.mark.costly(but=["mlflow"])
 @pytest.mark.parametrize("name", ["wandb", "mlflow", "tensorboard"])
 def test_a_tracker_has_all_of_a_round_before_the_next_one(name: str, tmp_path: Path) -> None:
     pytest.importorskip(name)

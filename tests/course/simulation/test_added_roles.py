@@ -49,7 +49,6 @@ def simulated(settings: dict[str, Any], **options: Any) -> p2pfl.Outcome:
     return p2pfl.simulate({"data": {"source": "digits"}}, settings=small | settings, rounds=4, **options)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", COURSES)
 def test_an_endless_role_is_heard_and_ends_with_the_course(kind: str) -> None:
     heard = Counter[int | None]()

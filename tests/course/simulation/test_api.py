@@ -82,7 +82,6 @@ nbformat.write(book, sys.argv[2])
 """
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 def test_the_notebook_runs_as_it_is_stored(tmp_path: Path) -> None:
     run = subprocess.run([sys.executable, "-c", RUN, BOOK, tmp_path / "book.ipynb"], capture_output=True, text=True)

@@ -64,7 +64,6 @@ def prepared(name, rounds=5):
     return prepare(from_mapping({"seed": 3, **tables}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("stopped_at", [full(0), 1])
 def test_a_resumed_run_has_the_bytes_of_an_uninterrupted_one(name, stopped_at, tmp_path):
@@ -100,7 +99,6 @@ def test_a_world_in_which_nodes_come_and_go_is_resumed_with_the_same_bytes(sleep
     assert resumed.train_flops == whole.train_flops
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "fedavg, compressed", "scaffold", "feddyn", "hierarchical", "dpsgd"])
 def test_where_rounds_are_in_step_a_checkpoint_changes_no_model(name):
     plain = simulate(prepared(name))
@@ -110,7 +108,6 @@ def test_where_rounds_are_in_step_a_checkpoint_changes_no_model(name):
     assert paused.virtual_seconds > plain.virtual_seconds
 
 
-@pytest.mark.costly
 def test_a_course_that_ends_early_ends(tmp_path):
     course = {"name": "fedavg", "rounds": 50, "target_accuracy": 0.2}
     tables = {"course": course, "topology": {"n": 7}, "data": {"subsample": 0.1}}
@@ -127,7 +124,6 @@ names = st.text(st.characters(codec="ascii", categories=("L", "N", "P")), min_si
 states = st.dictionaries(names, values | tensors, min_size=1)
 
 
-@pytest.mark.costly
 @given(
     st.dictionaries(st.integers(0, 10**6), st.lists(states, min_size=1, max_size=2)),
     st.builds(RunTotals, st.integers(0, 99), st.integers(0, 9), st.floats(0, 1e9), trace=st.text("0123abc")),
@@ -175,7 +171,6 @@ def command(*arguments: str) -> None:
     assert main(["simulate", *arguments]) == 0
 
 
-@pytest.mark.costly
 def test_the_command_goes_on_where_the_last_checkpoint_is(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.cli.simulate._can_go_on", lambda *_: False)  # as if it were killed before the end
     small = ("--topology.n", "3", "--course.rounds", "5", "--train.epochs", "1", "--runs", str(tmp_path))
@@ -191,7 +186,6 @@ def test_the_command_goes_on_where_the_last_checkpoint_is(tmp_path, monkeypatch)
         assert again[figure] == report[figure]
 
 
-@pytest.mark.costly
 def test_the_command_prolongs_a_finished_run(tmp_path, capsys):
     small = ("--topology.n", "3", "--train.epochs", "1", "--runs", str(tmp_path))
     command(

@@ -61,7 +61,6 @@ def test_the_command_ends_with_the_model_and_all_rounds_when_the_first_server_ne
     assert len(kept) == 6 and (tmp_path / "r" / "model.safetensors").read_bytes() in kept
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "tables"),
     [
@@ -88,7 +87,6 @@ def test_a_minority_may_go_for_good(course: dict[str, Any], tables: dict[str, An
     assert model_hash(outcome.params) == models[best.round if "keep" in course else ROUNDS]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("moments", [range(0, 60, 11), full(range(60))])
 def test_every_round_is_reported_whenever_the_server_goes(moments: range, tmp_path: Path) -> None:
     """Also if a majority has accepted a round of which the server never hears that."""
@@ -137,7 +135,6 @@ def test_seat_0_is_a_peer_like_any_other_if_all_train(trains: bool, speed: float
     assert setup.servers == ([] if trains else [0])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["secagg", full("plain")])
 def test_an_open_course_outlives_all_its_first_nodes(privacy: str) -> None:
     opened = {"topology": {"n": 5, "open": True, "least": 5}, "availability": {"replaced": 1.0}}
@@ -148,7 +145,6 @@ def test_an_open_course_outlives_all_its_first_nodes(privacy: str) -> None:
     assert outcome.rounds[-1].participants == 5 and not outcome.own
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("n", [5, 4])
 def test_only_a_majority_goes_on_in_a_split(n: int) -> None:
     """Of four nodes, neither side has one, so the split ends by time."""

@@ -35,7 +35,6 @@ def star(rounds: int = 2) -> Trial:
     return Trial(FEDAVG, FedAvgSettings(rounds=rounds), build("star", 4), checked(FEDAVG))
 
 
-@pytest.mark.costly
 def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     trial = star()
     found, history = trial.violations(3, ())
@@ -49,7 +48,6 @@ def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     assert history.entries[-1].seconds < 10
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "trial",
     [

@@ -57,7 +57,6 @@ def trained_persons(monkeypatch: pytest.MonkeyPatch) -> list[set[int]]:
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("source", ["{seat}.csv", "all.csv"])
 @pytest.mark.parametrize("name", ["fedavg", "boost"])
 def test_each_person_is_held_out_once(name: str, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,7 +66,6 @@ def test_each_person_is_held_out_once(name: str, source: str, monkeypatch: pytes
     assert [each["rows"] for each in report()["cross_validation"]["folds"]] == [PERSONS * VISITS // 3] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "forest"])
 def test_no_person_of_the_left_out_site_is_trained_on(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     trained = trained_persons(monkeypatch)
@@ -94,7 +92,6 @@ def test_the_sites_have_the_errors_of_least_squares(capsys: pytest.CaptureFixtur
     assert f"cross-validation: {found['lines'][0]}" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_cox_ranks_the_rows_of_each_fold() -> None:
     for seat in (1, 2, 3):  # the time falls with the dose, up to some noise
         frame = pl.read_csv(f"{seat}.csv")
@@ -134,7 +131,6 @@ def test_what_cannot_work_is_refused_before_the_run(
     assert options[0] in capsys.readouterr().err and not Path("runs").exists()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("hub", [(), ("--course.server-trains", "--topology.n", "3")])
 def test_sites_with_successive_periods_have_all_folds(hub: tuple[str, ...]) -> None:
     rng = np.random.default_rng(0)

@@ -20,7 +20,6 @@ def sweep(algorithms: Any, course: Any = None, **given: Any) -> p2pfl.Sweep:
     return p2pfl.sweep(course, algorithms=algorithms, **{"seeds": [0], "data": (X, Y), "rounds": 2, **given})
 
 
-@pytest.mark.costly
 def test_all_algorithms_get_the_same_rows_and_first_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, simulate = [], api.simulate_setup
 
@@ -41,7 +40,6 @@ def test_gossip_among_all_is_the_server_s_mean() -> None:
     torch.testing.assert_close(found.outcomes["fedavg"][0].params, found.outcomes["dpsgd"][0].params)
 
 
-@pytest.mark.costly
 def test_personal_and_common_models_share_a_metric_of_unseen_rows() -> None:
     noise = torch.randint(2, (400,), generator=torch.Generator().manual_seed(1))
     settings = {
@@ -73,7 +71,6 @@ def test_a_settings_object_gets_the_rounds_of_the_course_unless_it_has_its_own(
     assert "name 3, object 3, own 1" in caplog.text
 
 
-@pytest.mark.costly
 def test_what_stays_unlike_is_said(caplog: pytest.LogCaptureFixture) -> None:
     sweep(["fedavg", "fedprox"])
     assert not any(word in caplog.text for word in ("amounts of training", "first weights", "own models", "like with"))
@@ -86,7 +83,6 @@ def test_what_stays_unlike_is_said(caplog: pytest.LogCaptureFixture) -> None:
     assert "own models" in caplog.text
 
 
-@pytest.mark.costly
 def test_sites_with_data_of_their_own_keep_their_seats(caplog: pytest.LogCaptureFixture) -> None:
     data = {seat: (X[seat::4], Y[seat::4]) for seat in range(4)}
     sweep(["fedavg", "ditto", "dpsgd"], data=data, settings={"partition.scheme": "own", "topology.n": 3})

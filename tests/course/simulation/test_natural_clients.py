@@ -28,7 +28,6 @@ def parsed(*arguments: object) -> Any:
     return parse_options(CourseOptions, [*map(str, arguments)], "p2pfl").config
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "hierarchical", "statistics"])
 @pytest.mark.parametrize(("share", "clients"), [(1, 12), (0.5, 6)])
 def test_each_id_is_a_client(course: Path, name: str, share: float, clients: int) -> None:
@@ -45,7 +44,6 @@ def test_the_seed_chooses_ids_with_their_test_rows(course: Path) -> None:
     assert chosen[0] == chosen[1] != chosen[2]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "statistics"])
 def test_merging_gets_a_note(course: Path, name: str, caplog: pytest.LogCaptureFixture) -> None:
     rounds = 1 if name == "fedavg" else None

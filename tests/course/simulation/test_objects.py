@@ -85,7 +85,6 @@ def test_a_class_replaces_the_model_of_a_file_but_takes_parameters_that_are_mean
     assert len(p2pfl.simulate(tables, model=net, rounds=1).params) == 640
 
 
-@pytest.mark.costly
 def test_each_definition_of_an_algorithm_is_its_own():
     one, two = filling(1.0), filling(2.0)
     found = p2pfl.sweep(algorithms={"a": one, "b": two, "c": (one, one.settings(value=3.0))}, seeds=[0], rounds=1)
@@ -107,7 +106,6 @@ def test_no_course_outside_the_call_can_name_an_object():
         p2pfl.from_mapping(tables)
 
 
-@pytest.mark.costly
 def test_settings_objects_equal_tables():
     assert run(algorithm=FedProxSettings(mu=0.7)).params.equal(
         run(algorithm="fedprox", settings={"course.mu": 0.7}).params
@@ -151,7 +149,6 @@ def test_a_mistake_names_its_argument(given):
         p2pfl.sweep(**{"algorithms": ["fedavg"], "model": nn.Linear(4, 2), "data": (X, Y), **given})
 
 
-@pytest.mark.costly
 def test_a_sweep_equals_single_runs_and_draws_their_range():
     found = p2pfl.sweep({"topology": {"n": 4}}, algorithms=["fedavg", "dpsgd"], seeds=[3, 4], data=(X, Y), rounds=2)
     losses = np.array([run(algorithm="dpsgd", settings={"seed": seed}).frame().loss for seed in (3, 4)])
@@ -161,7 +158,6 @@ def test_a_sweep_equals_single_runs_and_draws_their_range():
     assert {*axes.collections[1].get_paths()[0].vertices[:, 1]} == {*losses.flat}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("method", ["glm", "statistics", "kmeans", "boost", "cox", "kaplan-meier"])
 def test_results_of_tables_show_themselves(method):
     table = pd.DataFrame({MARKUP: X[:, 0].double(), "y": (X[:, 0] + X[:, 1]).double()})

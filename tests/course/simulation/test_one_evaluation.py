@@ -97,7 +97,6 @@ def test_a_server_with_test_rows_keeps_them():
     assert outcome.rounds[-1].metrics["loss"] == pytest.approx(own, rel=1e-4)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("algorithm", "course"),
     [
@@ -115,7 +114,6 @@ def test_clients_end_with_the_personal_models_of_the_best_round(algorithm, cours
     assert loss_of(lambda seat: outcome.module(seat=seat), data) == pytest.approx(min(losses), rel=1e-4)
 
 
-@pytest.mark.costly
 def test_personal_models_decide_when_a_course_ends_and_what_a_plot_shows():
     data = sites((1, 2, 3))
     whole = run("ditto", data, rounds=4)

@@ -221,7 +221,6 @@ def run(tmp_path: Path, name: str, *more: str) -> dict[str, object]:
     return report
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("compute", ["inline", "threads"])
 def test_the_parts_of_a_run_are_the_whole(compute: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -49,7 +49,6 @@ def test_a_run_that_is_left_at_a_checkpoint_is_gone_on_with_elsewhere() -> None:
     assert left.rounds + rest.rounds == simulate(setup, start=start).rounds
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "topology"), [("fedavg", {"n": 4}), ("dpsgd", {"family": "ring", "n": 3})], ids=["server", "gossip"]
 )
@@ -97,7 +96,6 @@ QUICKER = {"examples_per_second": 1.0}
 CHURN = {"online_seconds": 300.0, "offline_seconds": 60.0}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_federated_averaging_gets_on_with_phones_that_come_and_go(seed: int) -> None:
     outcome, told = played(PHONES, "phones", seed=seed)
@@ -117,7 +115,6 @@ def test_sleeping_phones_come_and_go_too() -> None:
     assert told["PeerUnreached"] == 0, "only those are called who would wake"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "course",
     [
@@ -143,7 +140,6 @@ def test_every_course_gets_on_with_links_that_break() -> None:
         assert told["PeerLost"] > 20 and told["PeerJoined"] == told["PeerLost"]
 
 
-@pytest.mark.costly
 def test_the_same_world_comes_about_from_the_same_seed_only() -> None:
     traces = [played(PHONES | {"rounds": 4}, "phones", seed=seed)[0].trace for seed in (1, 1, 2)]
     assert traces[0] == traces[1] != traces[2]
@@ -178,7 +174,6 @@ def uneven(course: dict[str, object], **tables: object) -> dict[str, object]:
     }  # fmt: skip
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", ADAPTIVE, ids=lambda course: str(course["name"]))
 def test_slow_devices_do_what_they_get_through_in_the_time(course: dict[str, object]) -> None:
     seconds, train = 0.4, {"epochs": 3, "batch_size": 8}
@@ -205,7 +200,6 @@ def test_seats_that_train_otherwise_do_so_over_links_too() -> None:
     assert there[0] == model_hash(simulate(setup).params)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(3), [0]))
 @pytest.mark.parametrize("name", ["dpsgd", "pushsum", "adpsgd", "swift", "epidemic", "relaysgd", "plexus"])
 def test_gossip_comes_to_its_end_though_neighbours_are_hardly_ever_there_together(name: str, seed: int) -> None:

@@ -44,13 +44,11 @@ def drawn(settings, **keywords):
     return p2pfl.simulate(without_own_draws, nodes=6, settings={"unmasked": True, **settings}, **keywords).results
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("draw", DRAWS)
 def test_the_seed_of_a_script_decides_each_draw_of_its_course(draw):
     assert drawn(DRAWS[draw], seed=1) != drawn(DRAWS[draw], seed=2)
 
 
-@pytest.mark.costly
 def test_a_course_file_gives_the_draws_of_the_option():
     [text] = (each for each in blocks("docs/how-to/simulate-courses.md", "toml") if "seed = 3" in each)
     Path("job.toml").write_text(text)
@@ -67,7 +65,6 @@ def test_the_option_replaces_the_seed_of_a_file_but_not_that_of_its_graph():
         ScriptSettings.of({"course": "job.toml", "nodes": 6, "seed": -1})
 
 
-@pytest.mark.costly
 def test_each_way_to_give_a_course_a_seed_draws_its_graph(capsys):
     Path("course.toml").write_text(GOSSIP)
     Path("both.toml").write_text("seed = 1\n" + GOSSIP.replace("n = 8", "n = 8, parameters = {seed = 1}"))
@@ -84,7 +81,6 @@ def test_each_way_to_give_a_course_a_seed_draws_its_graph(capsys):
     assert "2 seeds" in capsys.readouterr().out
 
 
-@pytest.mark.costly
 def test_a_stored_run_without_a_seed_of_its_graph_resumes_with_that_graph():
     Path("course.toml").write_text("seed = 1\n" + GOSSIP)
     usual = ["--compare-alone", "never", "--course.rounds"]

@@ -16,7 +16,6 @@ from p2pfl.terminal.console import Display
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "course",
     [

@@ -37,7 +37,6 @@ def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
     return prepare(from_mapping({**tables_of(name, **settings), **tables}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(ALGORITHMS, [*OF_EACH_KIND, "fts", "gossip-learning", "vertical-logistic"]))
 def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send

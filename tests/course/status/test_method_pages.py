@@ -13,7 +13,7 @@ from p2pfl.rounds.stopping import Goal
 from tests.course.status.browser import Browser, serving
 from tests.course.status.test_methods import GOOD, POOR, Output, true_mean, write_method
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 @pytest.fixture

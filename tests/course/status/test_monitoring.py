@@ -141,7 +141,6 @@ def sites(topology, tmp_path, monkeypatch):
 
 
 @everywhere
-@pytest.mark.costly(but=["peers"])
 def test_each_missing_update_is_counted_and_the_lost_site_has_its_name(sites, caplog, monkeypatch, capsys):
     async def watch():
         await sites.lose_west()
@@ -173,7 +172,6 @@ def test_each_missing_update_is_counted_and_the_lost_site_has_its_name(sites, ca
 
 @everywhere
 @pytest.mark.parametrize("why", ["needed", "patience", "never came"])
-@pytest.mark.costly(but=["needed-star"])
 def test_a_run_that_waits_for_a_site_raises_its_alert(sites, why):
     async def watch():
         await (asyncio.sleep(100) if why == "never came" else sites.lose_west())
@@ -189,7 +187,6 @@ def test_a_run_that_waits_for_a_site_raises_its_alert(sites, why):
 
 
 @everywhere
-@pytest.mark.costly
 def test_a_slow_round_raises_no_alert(sites):
     async def watch():
         for _ in range(2):
@@ -202,7 +199,6 @@ def test_a_slow_round_raises_no_alert(sites):
     sites.run(watch)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["peers", "star"])
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.parametrize("quiet", [NAMES, ["west"]], ids=["all", "one"])
@@ -230,7 +226,6 @@ def test_the_names_of_pooled_numbers_are_bounded(sites, monkeypatch):
     sites.run(watch)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["star"])
 def test_sites_with_the_same_name_stay_apart(sites):
     async def watch():
@@ -245,7 +240,6 @@ def test_sites_with_the_same_name_stay_apart(sites):
 
 
 @everywhere
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("error", "outcome"), [(ValueError, "failed"), (asyncio.CancelledError, "killed"), (None, "finished")]
 )

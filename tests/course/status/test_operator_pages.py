@@ -21,7 +21,6 @@ from tests.course.status.test_script_pages import rows_of, viewing
 # ruff: noqa: F811 - arguments have the names of those fixtures
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.costly,
     pytest.mark.sockets(patient=True),
     pytest.mark.xdist_group("browser"),
 ]

@@ -109,7 +109,6 @@ def polar(browser: Browser, selector: str) -> list[tuple[float, float]]:
     return [(math.hypot(x - x0, y - y0), math.atan2(y - y0, x - x0)) for x, y in centres]
 
 
-@pytest.mark.costly
 def test_a_group_shows_who_is_awaited_and_why_a_host_is_left_out(browser: Browser) -> None:
     stranger = member(-1, "missing", name="<b>west</b>", note="another run", left_out=True, took_part=[])
     members = [member(0, "unknown", leads=True), member(1, "unknown", awaited=True), stranger]
@@ -124,7 +123,6 @@ def test_a_group_shows_who_is_awaited_and_why_a_host_is_left_out(browser: Browse
     assert not browser.each("nav.tabs, b")
 
 
-@pytest.mark.costly
 def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> None:
     show()
     here, relayed, sending, training = polar(browser, ".dot")  # a relayed node follows its carrier
@@ -143,7 +141,6 @@ def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> 
     assert browser.each("#round tbody tr > *")[:2] == ["Tartu", "gone for 17 min"]
 
 
-@pytest.mark.costly
 def test_a_follower_draws_all_peers_on_one_circle(browser: Browser, show: Show) -> None:
     members = [
         member(0, "idle", leads=True), member(1, own=True, link="none"), member(2, "idle", slow=True),
@@ -166,7 +163,6 @@ def test_a_node_that_left_between_rounds_is_crossed_out_only_for_the_next_one(br
     assert cross["left"] > max(box["right"] for box in browser.each("#history .past", BOX))
 
 
-@pytest.mark.costly
 def test_the_keyboard_reaches_everything_and_updates_keep_its_place(browser: Browser, show: Show) -> None:
     status = show()
     browser.set_permissions("clipboard-read", "granted")
@@ -186,7 +182,6 @@ def test_the_keyboard_reaches_everything_and_updates_keep_its_place(browser: Bro
     assert browser.each("details tr:last-child td") == ["1", "update", "hub", "2.1 MB", "1.00"]
 
 
-@pytest.mark.costly
 def test_screen_readers_hear_who_is_missing_but_not_each_round(browser: Browser, show: Show) -> None:
     status = show()
     status.round, status.sentence = 5, [Phrase("Round 5")]
@@ -196,7 +191,6 @@ def test_screen_readers_hear_who_is_missing_but_not_each_round(browser: Browser,
     browser.sees("[aria-live=polite]", "Round 5")
 
 
-@pytest.mark.costly
 def test_names_stay_text_and_are_whole_when_pointed_at(browser: Browser, show: Show) -> None:
     name = "</script><i>a name that is much too long</i>"
     show(
@@ -215,7 +209,6 @@ def test_names_stay_text_and_are_whole_when_pointed_at(browser: Browser, show: S
     assert not browser.each("i") and "TrustedHTML" in "".join(browser.errors())
 
 
-@pytest.mark.costly
 def test_statistics_take_the_place_of_the_pictures(browser: Browser, show: Show) -> None:
     tables = [TextTable("Categories", ["column", "value", "rows"], [["town", "<i>Ulm</i>", "<10"]])]
     show(state="finished", result=drawn(ShownResult("60 rows of 3 sites", "The legend.", ["<i>a note</i>"], tables)))
@@ -225,7 +218,6 @@ def test_statistics_take_the_place_of_the_pictures(browser: Browser, show: Show)
     assert not browser.each("i") and not browser.each("#history")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("width", [360, 1280])
 def test_the_pictures_of_a_result_fit_the_page(browser: Browser, show: Show, width: int) -> None:
     name = "<i>" + "a long name" * 12
@@ -245,7 +237,6 @@ def test_the_pictures_of_a_result_fit_the_page(browser: Browser, show: Show, wid
     assert browser.each("html", "it.scrollWidth") == [width] and not browser.each("i")
 
 
-@pytest.mark.costly
 def test_a_thousand_nodes(browser: Browser, show: Show) -> None:
     members = [member(n, "here" if n < 800 else "training" if n < 988 else "missing") for n in range(1000)]
     members[0].missed = members[-1].missed = [(2, 3)]
@@ -256,14 +247,12 @@ def test_a_thousand_nodes(browser: Browser, show: Show) -> None:
     assert browser.each("#history .row text") == ["node-999", *(f"node-{n}" for n in range(988, 995)), "4 more"]
 
 
-@pytest.mark.costly
 def test_crosses_of_a_crowd_do_not_cover_each_other(browser: Browser, show: Show) -> None:
     show(members=[member(n, "here" if n % 89 else "missing") for n in range(300)])  # these have about one direction
     corners = [(box["x"], box["y"]) for box in browser.each("#round .cross", BOX)]
     assert min(math.dist(a, b) for a, b in combinations(corners, 2)) > 12
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("count", "links"), [(59, 56), (150, 0)])
 def test_gossip_has_a_circle_for_each_round_away(browser: Browser, show: Show, count: int, links: int) -> None:
     members = [member(n) for n in range(3)]
@@ -288,7 +277,6 @@ def test_a_client_shows_only_its_own_update(browser: Browser, show: Show) -> Non
     assert browser.each("#history .row text") == ["this node"] and len(browser.each(".dot")) == 1
 
 
-@pytest.mark.costly
 def test_before_the_start_and_after_the_end(browser: Browser, show: Show) -> None:
     empty = {"members": [], "curve": [], "troubles": [], "rounds": None, "privacy": PrivacyStatus(), "expected": 0}
     status = show(state="starting", round=0, command="p2pfl join x", curve_note="After round 5", **empty)
@@ -301,7 +289,6 @@ def test_before_the_start_and_after_the_end(browser: Browser, show: Show) -> Non
     assert browser.each("#history .value") == ["-2.000"]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("width", [320, 390, 920, 1280])
 @pytest.mark.parametrize("count", [12, 24])
@@ -317,7 +304,6 @@ def test_texts_fit_the_screen_and_do_not_overlap(browser: Browser, show: Show, w
         assert min(across, min(a["bottom"], b["bottom"]) - max(a["top"], b["top"])) < 4
 
 
-@pytest.mark.costly
 def test_it_follows_the_wishes_for_dark_and_for_motion(browser: Browser, show: Show) -> None:
     show()
     look = "[getComputedStyle(document.body).backgroundColor, getComputedStyle(it).transitionDuration]"
@@ -326,7 +312,6 @@ def test_it_follows_the_wishes_for_dark_and_for_motion(browser: Browser, show: S
     assert browser.each(".dot", look)[0] == ["rgb(22, 24, 28)", "0.4s"]
 
 
-@pytest.mark.costly
 def test_it_turns_grey_without_its_node_and_recovers(browser: Browser) -> None:
     with serving(live_routes(partial(running, utc_offset_seconds=3600), list)) as url:
         browser.get(url)
@@ -337,7 +322,6 @@ def test_it_turns_grey_without_its_node_and_recovers(browser: Browser) -> None:
         browser.sees("h1", "Round 4")
 
 
-@pytest.mark.costly
 def test_runs_are_listed_opened_and_compared(browser: Browser, show: Show, tmp_path: Path) -> None:
     two_runs(tmp_path)
     show()
@@ -363,7 +347,6 @@ def test_runs_are_listed_opened_and_compared(browser: Browser, show: Show, tmp_p
     browser.sees(".detail", "There is no run 'other' here")
 
 
-@pytest.mark.costly
 def test_the_command_view_serves_runs_until_ctrl_c(browser: Browser, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "view", *map(str, two_runs(tmp_path)), "--target", "0.95"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -377,7 +360,6 @@ def test_the_command_view_serves_runs_until_ctrl_c(browser: Browser, tmp_path: P
             process.kill()
 
 
-@pytest.mark.costly
 def test_an_open_course_shows_who_came_and_went(browser: Browser, show: Show) -> None:
     changes = [MemberChange(NOW, 3, "lost", 900_001, "<b>Oslo</b> was lost")]
     former = [member(900_001, "unknown", name="Oslo", took_part=[(1, 2)])]
@@ -388,7 +370,6 @@ def test_an_open_course_shows_who_came_and_went(browser: Browser, show: Show) ->
     assert browser.each("#history .row text") == ["Oslo", "node-734015"]
 
 
-@pytest.mark.costly
 def test_a_groups_page_shows_each_pooled_number_with_its_round_and_who_was_counted(browser: Browser, tmp_path: Path):
     with serving(live_routes(FolderStatus(write_runs(tmp_path) / "runs" / "_b_spoilt"), None)) as url:
         browser.get(url)
@@ -404,7 +385,6 @@ def test_a_groups_page_shows_each_pooled_number_with_its_round_and_who_was_count
             assert not browser.each("img") and "NaN" not in browser.each("#history", "it.innerHTML")[0]
 
 
-@pytest.mark.costly
 def test_jobs_are_told_apart_and_their_text_stays_text(browser: Browser, show: Show, tmp_path: Path) -> None:
     jobs = [Path(folder).name for folder in week(tmp_path)]
     show()

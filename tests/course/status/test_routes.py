@@ -154,7 +154,6 @@ async def test_open_pages_are_limited_and_get_a_last_event() -> None:
         assert [orjson.loads(events[at])["state"] for at in (1, -1)] == ["starting", "finished"]
 
 
-@pytest.mark.costly
 @sockets
 async def test_watch_goes_on_after_a_lost_connection_until_the_run_has_finished(capsys: Output) -> None:
     statuses, ended = [NodeStatus(time=2, state="finished"), NodeStatus(time=1, state="running")], asyncio.Event()

@@ -33,7 +33,6 @@ from tests.script.course_backend.test_joining import Star
 # ruff: noqa: F811 - arguments have the names of those fixtures
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.costly,
     pytest.mark.sockets(patient=True),
     pytest.mark.xdist_group("browser"),
 ]

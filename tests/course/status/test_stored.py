@@ -102,7 +102,6 @@ def test_view_names_a_mistake(
     assert main(["view", *arguments]) == 2 and words in capsys.readouterr().err
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_view_needs_no_torch() -> None:
     program = "import sys, p2pfl.cli.view; sys.exit('torch' in sys.modules)"

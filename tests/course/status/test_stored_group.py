@@ -39,7 +39,6 @@ def command(written, tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.costly
 def test_the_status_of_each_run_has_its_curves_and_who_was_counted(command):
     assert json.loads(command("status", "state", "--json").out)["run"] == "good"
     status = json.loads(command("status", "state/runs/_b_spoilt", "--json").out)
@@ -129,7 +128,6 @@ def test_a_watched_folder_shows_new_rounds_also_without_a_loop_or_a_name(tmp_pat
     assert _folders([tmp_path / "0", tmp_path / "1"])[1] == ["0", "1"]
 
 
-@pytest.mark.costly
 def test_a_tracker_gets_each_round_of_a_stored_run_once(command):
     loader = pytest.importorskip("tensorboard.backend.event_processing.event_file_loader").LegacyEventFileLoader
     export = ("export", "state/runs/_b_spoilt", "--track", "tensorboard")

@@ -86,7 +86,6 @@ def command(written, tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.costly
 def test_the_report_has_the_group_and_its_baselines_with_their_rows(command):
     found = [json.loads(line) for line in command("report", "runs/sim", "--json").out.splitlines()]
     facts = [(each["run"], each["last"], each["virtual_seconds"], each["bytes"], each["seconds"]) for each in found]

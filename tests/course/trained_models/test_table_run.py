@@ -122,7 +122,6 @@ def test_xgboost_predicts_the_same_from_the_export_alone(boosted, predicted, tmp
     assert (boosted / "model.json").read_bytes() == (tmp_path / "out/model.json").read_bytes()
 
 
-@pytest.mark.costly
 def test_evaluate_agrees_with_scikit_learn_and_with_the_verdict(boosted, predicted, evaluated, tmp_path):
     found = predicted(boosted, patients(120, 9))
     count, metrics = evaluated(boosted, "--data", tmp_path / "new.csv", "--metrics", "f1")
@@ -185,7 +184,6 @@ def test_a_damaged_result_is_refused(boosted, predicted, tmp_path):
         predicted(folder, patients(5, 9))
 
 
-@pytest.mark.costly
 def test_report_and_status_need_no_torch(boosted, tmp_path):
     program = """
 import sys, pathlib
@@ -215,7 +213,6 @@ def test_a_site_that_lacks_a_class_does_worse_alone(tmp_path):
     assert sum(site["rows"] for site in (first, *others)) == verdict["quality"]["rows"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [BOOST, full({"name": "glm"}), {"name": "cox"}])
 def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, course):
     def interval(visits):
@@ -229,7 +226,6 @@ def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, co
     assert np.ptp(interval(9)) == pytest.approx(np.ptp(interval(1)), rel=0.3)
 
 
-@pytest.mark.costly
 def test_noise_is_no_better_than_guessing_although_trees_memorise_it(tmp_path, predicted):
     def shuffled(frame, seat):
         return frame.assign(ill=np.random.default_rng(seat + 10).normal(size=len(frame)))
@@ -257,7 +253,6 @@ def test_a_regression_says_that_it_is_measured_on_its_training_rows(tmp_path, pr
     assert (folder / "coefficients.csv").is_file()
 
 
-@pytest.mark.costly
 def test_cox_predicts_risks_and_curves_predict_nothing(tmp_path, predicted, evaluated):
     folder = run(tmp_path, {"name": "cox"}, drop=[], time="days")
     found = predicted(folder, patients(60, 9).drop(columns=["ill", "days"]))
@@ -272,7 +267,6 @@ def test_cox_predicts_risks_and_curves_predict_nothing(tmp_path, predicted, eval
             command([str(folder)])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("change", [{"by": "loss"}, {"rare": 7}, {"guessing": {}}, {"metrics": {"<b>": 1.0}}])
 def test_malformed_metrics_of_a_server_give_no_verdict(boosted, change):
     figures = report_of(boosted)
@@ -289,7 +283,6 @@ def test_clusters_are_predicted_but_not_evaluated(tmp_path, predicted):
         evaluate_command([str(folder)])
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_host_judges_and_predicts_with_its_own_names_of_columns(boosted, tmp_path, predicted, evaluated):
     def renamed(frame, seat):

@@ -68,7 +68,6 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["bert", "roberta"])
 def test_a_classifier_gives_each_text_the_logits_that_it_has_alone(kind: str) -> None:
     tokenizer = trained(kind)
@@ -85,7 +84,6 @@ def test_a_classifier_gives_each_text_the_logits_that_it_has_alone(kind: str) ->
         model(**tokenizer(TEXTS, padding=True))
 
 
-@pytest.mark.costly
 def test_a_simulated_module_takes_batches_and_can_be_trained_further() -> None:
     batch = trained("roberta")(TEXTS, padding=True, return_tensors="pt")
     module = p2pfl.simulate("course.toml", model=p2pfl.load_run("runs/a")).module()

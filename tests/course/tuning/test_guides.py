@@ -35,7 +35,6 @@ def test_a_guide_proposes_near_the_best_and_repeats_itself(kind):
     assert point == kind(SPACE, 0).propose(22, told)
 
 
-@pytest.mark.costly
 def test_guides_find_the_minimum_of_branin():
     assert least_branin("gp", 0) < 0.45
     assert median(least_branin("forest", seed) for seed in range(5)) < median(

@@ -19,7 +19,6 @@ def rows():
 """
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("source", "changed", "named"),
     [

@@ -156,7 +156,6 @@ async def test_a_search_on_hosts_survives_restarts_and_equals_its_simulation(tmp
     assert model_hash(simulated.params) == reports[-1]["model_hash"]
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_each_trial_is_charged_to_the_ledger(tmp_path):
     search = (

@@ -47,7 +47,6 @@ def searched(folder: Path, workers: int, goal: Goal = Goal(), **model: Any) -> t
                 player.close()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("workers", [1, 3])
 def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, workers: int) -> None:
     search, best = searched(tmp_path, workers)
@@ -56,7 +55,6 @@ def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, worke
     assert load_config(tmp_path / "best.toml") == config(0.3)
 
 
-@pytest.mark.costly
 def test_what_was_found_is_not_played_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first, _ = searched(tmp_path, 1)
     told = capsys.readouterr().out

@@ -53,7 +53,6 @@ def files(folder):
     return {path.relative_to(folder): path.name in timed or path.read_bytes() for path in found}
 
 
-@pytest.mark.costly
 def test_workers_give_the_same_outcomes_notes_and_folders(tmp_path, forked, caplog):
     class Local(nn.Linear):
         def __init__(self):

@@ -35,7 +35,6 @@ def test_only_ties_that_decide_are_noted(values: tuple[float, ...], by: str, is_
     assert bool(_tie_note(ranked, Goal(by))) == is_noted
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("more", ["", "--course.evaluate clients --partition.holdout 0.3"])
 def test_the_options_of_the_note_break_the_tie(more: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

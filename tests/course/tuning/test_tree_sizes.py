@@ -19,7 +19,6 @@ def chosen(name: str, columns: dict[str, Any], **data: Any) -> tuple[int, int]:
     return smallest_trees(prepare(from_mapping(tables), 1, data={1: pl.DataFrame(columns)}), lambda *size: None)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["boost", "forest"])
 def test_one_step_needs_the_smallest_trees_and_a_fine_wave_larger_ones(name: str) -> None:
     x, noise = np.arange(900) % 100, np.random.default_rng(0).normal(0, 0.3, 900)
@@ -28,7 +27,6 @@ def test_one_step_needs_the_smallest_trees_and_a_fine_wave_larger_ones(name: str
     assert chosen(name, {"x": x, "label": x // 2 % 2 + noise / 9}, task="regression")[1] >= 64
 
 
-@pytest.mark.costly
 def test_trees_gain_nothing_by_knowing_a_person_again() -> None:
     who = np.arange(1200) % 120
     columns = {"who": who, "height": who, "label": np.random.default_rng(0).integers(2, size=120)[who]}

@@ -33,7 +33,6 @@ def tables(name: str = "fedavg", **more: Any) -> dict[str, Any]:
     return to_mapping(from_mapping({"course": course, "topology": {"n": 4}, "data": {"subsample": 0.1}, **more}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "scaffold", "fedbuff", "dpsgd", "adpsgd"])
 def test_a_trial_that_pauses_has_the_bytes_of_one_that_does_not(name: str, tmp_path: Path) -> None:
     course, told = tables(name), []
@@ -88,7 +87,6 @@ def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> N
         worker.close()
 
 
-@pytest.mark.costly
 def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: Path) -> None:
     worker = TrialWorker()
     try:
@@ -115,7 +113,6 @@ def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -
         pass
 
 
-@pytest.mark.costly
 def test_a_process_ends_with_its_parent_though_there_are_others() -> None:
     """A pipe ends when nobody holds its near end any more: neither may a process that was started later."""
     first = TrialWorker()

@@ -79,7 +79,6 @@ def test_examples():
     assert doctest.testmod(findings).failed == 0
 
 
-@pytest.mark.costly
 def test_metrics_are_those_of_all_held_out_rows_and_alone_is_the_algorithm_local():
     verdict, setup, outcome = judged(sites(noisy))
     assert verdict["quality"]["rows"] == 240 and not warnings(verdict)
@@ -141,7 +140,6 @@ def test_a_difference_within_the_interval_of_the_verdict_is_no_lead(low, lead):
     assert findings.SiteGain.of(1, ours, alone, quality, own_rows=True).lead == lead
 
 
-@pytest.mark.costly
 def test_the_verdict_names_its_split_and_counts_persons(tmp_path):
     def verdict(visits):
         ages = np.random.default_rng(0).normal(size=100).repeat(visits)
@@ -157,7 +155,6 @@ def test_the_verdict_names_its_split_and_counts_persons(tmp_path):
     assert np.ptp(often["quality"]["interval"]) > 0.7 * np.ptp(once["quality"]["interval"])
 
 
-@pytest.mark.costly
 def test_a_model_that_knows_its_persons_but_no_new_ones_has_memorised_them(tmp_path):
     rng = np.random.default_rng(0)
     columns = {f"x{at}": rng.normal(size=30) for at in range(40)} | {"who": range(30), "score": rng.normal(size=30)}
@@ -240,7 +237,6 @@ def test_expensive_training_is_not_repeated_unless_the_user_asks():
         assert len(verdict["comparison"]["sites"]) == count and len(verdict["lines"]) <= 4
 
 
-@pytest.mark.costly
 def test_clients_evaluate_on_held_out_rows():
     for pooled in (False, True):
         _, setup, _ = judged(sites(noisy), "never", course={"evaluate": "clients"}, metrics={"pooled": pooled})
@@ -288,7 +284,6 @@ class Reader(torch.nn.Module):
         return self.head(self.body(x.ge(0).float()[..., None].expand(-1, -1, 32).contiguous()).mean(1))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["texts", "uneven"])
 @pytest.mark.parametrize(("rows", "measures", "compares"), [(3, False, False), (20, True, False), (400, True, True)])
 def test_auto_stays_within_its_budget_with_a_few_long_examples(tmp_path, monkeypatch, kind, rows, measures, compares):

@@ -156,7 +156,6 @@ async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path, caplog):
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("absent", [0, 2])
 @pytest.mark.parametrize(("stops", "seconds"), [(True, 15), (False, 75)])
 async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, absent, stops, seconds):
@@ -169,7 +168,6 @@ async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, abs
     assert all(each.quality is None and each.reason for each in results)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("asker", "masked", "sites"), [(0, False, [0, 1, 2]), (0, False, [1]), (1, True, [0, 1, 2])])
 async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker, masked, sites):
     async with hosts(tmp_path) as found, asyncio.TaskGroup() as group:
@@ -182,7 +180,6 @@ async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker
     assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found[1:])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "quality",
     [
@@ -233,7 +230,6 @@ async def run_hosts(tmp_path, config):
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
     ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
@@ -252,7 +248,6 @@ async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simul
         assert verdict["comparison"]["sites"] == own and len(own) == (seat > 0)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
     for seat in range(3):
@@ -297,7 +292,6 @@ def accuracy_in_torch(found):
     return torch.cat(hits).double().mean().item(), sum(map(len, hits))
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("topology", [None, {"n": 3, "least": 3, "open": True}], ids=["closed", "open"])
 @pytest.mark.parametrize(("dead", "after_seconds"), [((), 0), ((0, 1), 0), ((0, 3), 2), ((1, 4), 2)])
@@ -324,7 +318,6 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
     assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, monkeypatch, privacy):
     rank_perfectly(monkeypatch, 20)
@@ -452,7 +445,6 @@ def test_a_site_that_forbids_single_rows_leaves_an_extreme_label_out():
     assert not len(guarded_totals(Predictions(0 * labels[:10], labels[:10]), np.arange(10), 10))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("sizes", "is_pooled"), [((9, 8, 8), False), ((20, 20, 9), False), ((20, 20, 2), True)])
 async def test_a_site_refuses_if_merging_would_falsify_the_accuracy(tmp_path, monkeypatch, sizes, is_pooled):
     def three_classes(file, rows):
@@ -485,7 +477,6 @@ async def pooled_verdict(tmp_path, monkeypatch, said, labels):
         return results[1], (await found[1].judge.verdict(results[1]))["lines"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("sizes", "shown"),
     [
@@ -520,7 +511,6 @@ def test_totals_tell_that_predictions_are_hidden_but_not_how_many_or_whether_the
     assert counts == [counts[0]] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("listed", "falls_back"), [(3, False), (2, False), (2, True)])
 async def test_a_peer_pools_only_with_three_known_hosts_or_warns(tmp_path, listed, falls_back):
     async def known(node, round):
@@ -534,7 +524,6 @@ async def test_a_peer_pools_only_with_three_known_hosts_or_warns(tmp_path, liste
     assert any(isinstance(event, HostsUnverified) for _, event in log.events) == falls_back
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_bind_their_masks_to_their_course_and_count_the_hosts_of_the_sum(tmp_path, monkeypatch):
     check, found = MetricsPool._check_hosts, []

@@ -66,7 +66,6 @@ def test_an_exploded_model_is_replaced_by_the_last_one_that_trained_well(kind: s
     assert outcome.params.equal(models[2])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["server", "masked server", "peers", "masked peers"])
 def test_a_run_fails_if_all_of_its_last_trainings_give_nan(kind: str) -> None:
     events: list[object] = []
@@ -97,7 +96,6 @@ def test_a_run_without_any_update_names_the_cause() -> None:
     assert "train.lr" in outcome.divergence
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "tables",
     [
@@ -172,7 +170,6 @@ async def hosts(home: Path, config: Config[Any]) -> list[BaseException | None]:
     return [run.exception() for run in runs]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("server-1e+30", "masked peers-1e+30")
 @pytest.mark.sockets
 @pytest.mark.parametrize("factor", [HUGE, OVERFLOW])
@@ -183,7 +180,6 @@ async def test_every_host_fails_and_keeps_a_sound_model(tmp_path: Path, kind: st
         assert_sound(tmp_path / str(seat) / "runs" / "run")
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("kind", ["server", "masked peers"])
 async def test_every_host_names_an_overflow_at_the_server(tmp_path: Path, kind: str) -> None:

@@ -42,7 +42,6 @@ def test_the_last_round_of_a_large_model_has_the_rows_of_all_sites(monkeypatch):
     assert verdict["quality"]["guessing"] == {"accuracy": max(Counter(labels).values()) / len(labels)}
 
 
-@pytest.mark.costly
 def test_a_vertical_course_counts_only_the_common_rows(run):
     """Only every second id is common, and nearly all of these have the label 1."""
     rows = [(number, int(number % 2 == 0 and number % 10 > 0)) for number in range(200)]
@@ -62,7 +61,6 @@ def test_a_vertical_course_counts_only_the_common_rows(run):
     assert report["model_hash"] not in shown and "no global model" in shown
 
 
-@pytest.mark.costly
 def test_rows_that_are_equal_only_at_the_party_with_the_labels_count_as_many(run):
     rows = [(number, number % 150, number % 2) for number in range(300)]
     Path("party0.csv").write_text("id,a,c,y\n" + "".join(f"p{n},{a},{a * 7 % 150},{y}\n" for n, a, y in rows))
@@ -77,7 +75,6 @@ def test_rows_that_are_equal_only_at_the_party_with_the_labels_count_as_many(run
     assert quality["interval"] == pytest.approx(wilson, abs=0.01)
 
 
-@pytest.mark.costly
 def test_clicks_are_judged_by_their_ranking(run):
     rng = np.random.default_rng(0)
     clicks = [(user, item) for user in range(30) for item in rng.choice(12, 6, replace=False)]

@@ -44,7 +44,6 @@ def test_patterns_that_give_no_id(pattern: str) -> None:
         id_of(pattern, "a" * 200 + ".png")
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("above", ["", "bern/"])
 def test_the_advised_setting_keeps_persons_whole(tmp_path: Path, above: str) -> None:

@@ -75,7 +75,6 @@ def test_a_table_that_is_read_already_tells_its_rows(raw):
     assert used.take(np.arange(5, 9)).origins.tolist() == raw.index[raw.age >= 30][5:9].tolist()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [
@@ -134,7 +133,6 @@ def test_each_party_derives_from_its_own_columns(raw):
             prepare(course("vertical-logistic", data | {setting: value}, **tables))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedavg", "glm"])
 def test_a_site_maps_its_columns_and_its_policy_knows_their_sources(raw, name):
     def read(host):
@@ -182,7 +180,6 @@ def test_a_training_with_noise_takes_expressions_only_from_the_sites_user(own):
     assert any(each.rule == "data.where" and each.binding for each in found) != own
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     ("name", "family"),

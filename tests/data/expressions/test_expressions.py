@@ -146,7 +146,6 @@ def test_random_expressions_equal_those_of_r():
     np.testing.assert_allclose(np.array([*map(values, texts)], float).T, expected)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_damaged_text_is_refused_or_gives_each_row_a_value_of_its_own():
     shapes = [*SHAPES, "{}:{}", "{} in [1, 'f']", "bs({}, [1], [0, 3], 2, 1)", "recode({}, {{1: 'f'}})", "cut({}, [1])"]

@@ -80,7 +80,6 @@ def test_nothing_that_a_pickle_names_is_called(tmp_path: Path) -> None:
     assert folder.exists(), "it would have"
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @given(st.data())
 def test_damage_is_told_in_one_way(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:

@@ -63,7 +63,6 @@ def test_a_table_is_the_same_however_it_is_saved(tmp_path: Path, content: str | 
     assert (found.x.tolist(), found.y.tolist(), found.classes) == (X, [0, 1, 0, 1], ("ill", "well"))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_files_with_types(tmp_path: Path) -> None:
     frame = pl.read_csv(ROWS.encode())

@@ -43,7 +43,6 @@ def test_every_spelling_gives_the_days_since_1970(tmp_path: Path, spelling: str)
     assert any("two digits" in note for note in found.notes) == ("%y" in spelling)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("spelling", "minutes"),
     [
@@ -103,7 +102,6 @@ def test_other_cells_tell_day_and_month_apart(tmp_path: Path) -> None:
         read(tmp_path, "a,b,c,label\n01/02/2024,01/13/2024,13/01/2024,0\n")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("cell", ["30/02/2023", "01/13/2024", "soon", "13/01/2024 25:00", "1 Foo 2024", "5"])
 def test_a_cell_that_is_no_date_is_refused(tmp_path: Path, cell: str) -> None:
     with pytest.raises(ConfigError, match="line 4, column 'a'"):
@@ -116,7 +114,6 @@ def test_a_missing_date_is_filled_like_a_number(tmp_path: Path, cell: str) -> No
     assert (found.x[1].tolist(), found.columns[0].missing) == (days("2024-01-02"), 1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("cells", [["2011-12", "2012-13"], ["120/80"], ["1.2.3"], ["08:30"], ["May"], ["Area 2020"]])
 def test_other_texts_stay_categories(tmp_path: Path, cells: list[str]) -> None:
     assert column(tmp_path, cells).columns[0].kind == "categories"

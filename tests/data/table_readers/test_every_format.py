@@ -46,7 +46,6 @@ def fit(grids, kinds, **course):
     return {term.lower().removesuffix("=true") if "insured" in term else term: each for term, each in found.items()}
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("kind", FORMATS)
 def test_each_format_has_the_same_numbers(grids, kind):
@@ -57,7 +56,6 @@ def test_each_format_has_the_same_numbers(grids, kind):
         assert found.date == expected.date
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", FORMATS)
 def test_a_model_gets_the_same_rows_from_each_format(grids, kind, tmp_path):
     spec = DataSpec(label="dead", missing="drop", drop=("insured",), derive={"stay": "seen - entry"})
@@ -67,7 +65,6 @@ def test_a_model_gets_the_same_rows_from_each_format(grids, kind, tmp_path):
     assert found.classes == (expected.classes if kind in ("csv", "xlsx") else ("Survived", "Died"))
 
 
-@pytest.mark.costly
 def test_every_mix_of_formats_gives_one_answer(grids):
     expected, rng = fit(grids, ["csv"] * 3, event="Died"), np.random.default_rng(0)
     assert {"gene=Aa", "gene=aa", "stage=late", "insured"} <= expected.keys()

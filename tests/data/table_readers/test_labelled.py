@@ -36,7 +36,6 @@ def read(path: Path) -> Table:
     return read_csv(path, DataSpec(source=str(path), missing="drop"))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["t.dta", "t.sav"])
 def test_labels_replace_codes_and_declared_values_are_missing(name: str, tmp_path: Path) -> None:
     found = read(write(tmp_path / name))
@@ -48,7 +47,6 @@ def test_labels_replace_codes_and_declared_values_are_missing(name: str, tmp_pat
     assert ["'score'" in note and "'poor'" in note for note in found.notes] == [True]
 
 
-@pytest.mark.costly
 def test_a_packed_transport_file_of_sas(tmp_path: Path) -> None:
     frame = pd.DataFrame({"age": [30.5, None, 50], "label": ["a", "b", "b"]})
     pyreadstat.write_xport(frame, tmp_path / "t.xpt")
@@ -56,19 +54,16 @@ def test_a_packed_transport_file_of_sas(tmp_path: Path) -> None:
     assert read(path).x.tolist() == [[30.5], [50]]
 
 
-@pytest.mark.costly
 def test_init_keeps_the_order_of_two_codes(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path), "--data", str(write(tmp_path / "t.sav", 20))]) == 0
     assert load_config(tmp_path / "course.toml").data.labels == ("well", "ill")
 
 
-@pytest.mark.costly
 def test_the_event_is_the_class_with_the_higher_code(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path), "--data", str(write(tmp_path / "t.sav", 20)), "--algorithm", "glm"]) == 0
     assert load_config(tmp_path / "course.toml").course.event == "ill"
 
 
-@pytest.mark.costly
 def test_a_damaged_file_and_a_missing_package_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "t.sav")
     path.write_bytes(path.read_bytes()[:200])

@@ -20,7 +20,6 @@ def proposed(folder: Path, columns: dict[str, Any], *, clips: bool = True, **set
     return {each.field: each.value for each in public_values(folder / "t.csv", spec, 10, clips=clips)}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @given(st.integers(0, 999), st.floats(2, 1e9), st.booleans())
 def test_nine_persons_cannot_move_a_range(tmp_path_factory, seed: int, far: float, clips: bool) -> None:

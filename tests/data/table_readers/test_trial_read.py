@@ -37,7 +37,6 @@ def workbook(path: Path, rows: str, strings: str = "<sst/>") -> Path:
     return path
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize(
     ("rows", "strings", "cause"),
@@ -54,7 +53,6 @@ def test_sheets_that_stand_for_too_much(tmp_path: Path, rows: str, strings: str,
     assert cause in refusal(workbook(tmp_path / "a.xlsx", rows, strings))
 
 
-@pytest.mark.costly
 def test_empty_columns_before_a_stray_cell_are_left_out(tmp_path: Path) -> None:
     header = '<row><c t="inlineStr"><is><t>label</t></is></c></row>'
     path = workbook(tmp_path / "a.xlsx", f'{header}<row>{ONE}<c r="ZZ2"><v>2</v></c></row>')
@@ -64,7 +62,6 @@ def test_empty_columns_before_a_stray_cell_are_left_out(tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize(
     "column",
@@ -85,7 +82,6 @@ def test_parquet_whose_footer_claims_billions_of_columns(tmp_path: Path) -> None
     refusal(written(tmp_path / "a.parquet", b"PAR1" + footer + struct.pack("<I", len(footer)) + b"PAR1"))
 
 
-@pytest.mark.costly
 def test_parquet_that_is_nested_too_deeply(tmp_path: Path) -> None:
     frame = pl.DataFrame({"a": [1], "label": [1]})
     for _ in range(64):
@@ -105,7 +101,6 @@ def test_all_types_of_parquet_pass(tmp_path: Path) -> None:
     assert pl.DataFrame(dict(read_grid(tmp_path / "a.parquet").columns)).equals(frame[:, :-1])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("opening", "closing", "encoding"), [("[", "]", "utf-8"), ('{"a":', "}", "utf-16")])
 def test_json_lines_that_are_nested_too_deeply(tmp_path: Path, opening: str, closing: str, encoding: str) -> None:
     text = f'{{"label":1}}\n{{"label":1,"a":{opening * 64}1{closing * 64}}}\n'
@@ -129,7 +124,6 @@ def test_too_many_columns(tmp_path: Path) -> None:
     assert "50,001 columns" in refusal(written(tmp_path / "a.jsonl", line.encode()))
 
 
-@pytest.mark.costly
 def test_a_file_that_has_changed_is_tried_again(tmp_path: Path) -> None:
     assert column_names(written(tmp_path / "a.jsonl", b'{"a":1}')) == ("a",)
     with pytest.raises(ConfigError, match=r"a\.jsonl cannot be read"):

@@ -52,7 +52,6 @@ def test_excel_stores_a_type_for_each_cell(tmp_path: Path) -> None:
     assert read_csv(path, SiteSpec(own=OwnExport({"dose": "a"}))).x[:, 0].tolist() == [1.125, 1125, 2.5]
 
 
-@pytest.mark.costly
 def test_parquet_types_are_read_or_refused(tmp_path: Path) -> None:
     periods = {each: pd.period_range("2024-01-01", periods=3, freq=each) for each in ("M", "Q", "Y", "W", "D", "h")}
     zoned = pd.to_datetime(["2024-01-01T10:00+05:30"] * 3)

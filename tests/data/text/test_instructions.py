@@ -126,7 +126,6 @@ def test_forms_in_which_people_save_instructions(record: dict[str, Any], expecte
     assert Columns("file", record).conversation(record, 1) == messages
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_kinds_of_files(words: str, tmp_path: Path) -> None:
     records = [{"prompt": "to be", "answer": "or not"}] * 5
@@ -209,7 +208,6 @@ def test_records_in_memory(words: str) -> None:
         load_dataset(spec, given=Given(5, "./mine.py:chats"))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("text", ["to be\nor, not\nto be\n", "to\nbe\nor\nnot\n", "to be or not to be"])
 def test_plain_text_with_a_tokenizer_gets_advice_that_works(words: str, tmp_path: Path, text: str) -> None:

@@ -34,7 +34,6 @@ def descend(parts: list[Floats], y: Floats, rounds: int, *, carried: bool = True
     return [each.ahead for each in at], found
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_three_blocks_find_what_one_regression_finds() -> None:
     from sklearn.linear_model import LogisticRegression

@@ -58,7 +58,6 @@ def test_what_expands_to_another_size_is_refused(name, size):
         codec(name).expand(bomb(name, size), 1000)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_bomb_takes_no_memory(name):

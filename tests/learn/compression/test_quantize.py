@@ -69,7 +69,6 @@ def test_qsgd_by_hand_where_nothing_is_left_to_chance():
     assert exact == -2.5, "a single number is its own norm"
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, full(4), full(8)])
 def test_qsgd_is_unbiased_within_the_variance_of_the_paper(bits):

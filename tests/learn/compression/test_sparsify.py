@@ -40,7 +40,6 @@ def test_top_k_keeps_those_numbers_exactly_and_contracts(seed, numel, fraction):
     assert error <= (1 - transform.rest / numel) * vector.square().sum() * 1.00001
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("unbiased", [True, False])
 def test_random_k_is_right_in_the_mean_or_contracts(unbiased):

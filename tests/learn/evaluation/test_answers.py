@@ -60,7 +60,6 @@ def following(module: Any, tokens: list[int]) -> torch.Tensor:
     return module.eval()(torch.tensor([tokens]))[0, :, -1]
 
 
-@pytest.mark.costly
 def test_rouge_is_that_of_the_reference_package() -> None:
     from rouge_score.rouge_scorer import RougeScorer
 
@@ -73,7 +72,6 @@ def test_rouge_is_that_of_the_reference_package() -> None:
     assert [OVERLAPS["exact_match"](said, "a b") for said in (" a  b\n", "A b", "a b c")] == [1, 0, 0]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("method", ["lora", "prefix", "prompt"])
 def test_answers_are_those_of_one_token_after_the_other(
     method: str, speller: str, monkeypatch: pytest.MonkeyPatch
@@ -91,7 +89,6 @@ def test_answers_are_those_of_one_token_after_the_other(
         assert found == (tokenizer.decode(said), answer)
 
 
-@pytest.mark.costly
 def test_a_model_learns_to_stop_at_the_next_speakers_mark(speller: str, tmp_path: Path) -> None:
     folder = shutil.copytree(speller, tmp_path / "open")
     template = folder / "chat_template.jinja"
@@ -109,7 +106,6 @@ def test_a_model_learns_to_stop_at_the_next_speakers_mark(speller: str, tmp_path
     assert measure_answers(["exact_match"], module, shard, 2) == {"exact_match": 1}
 
 
-@pytest.mark.costly
 def test_the_choice_is_the_most_likely_letter_among_those_offered(speller: str) -> None:
     rng = random.Random(0)
     records: list[Any] = [
@@ -133,7 +129,6 @@ def test_metrics_that_the_data_rule_out(speller: str) -> None:
         check_language_metrics(["perplexity", "rouge_l"], DataSpec(text="note", tokenizer=speller), model)
 
 
-@pytest.mark.costly
 def test_a_course_learns_to_answer(
     speller: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

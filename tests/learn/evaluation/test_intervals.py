@@ -50,7 +50,6 @@ def pooled(found, sites=3):
     return quality_from(sum(map(totals_of, parts)), classes, (), sum(map(unit_totals, parts)))
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])
@@ -65,14 +64,12 @@ def test_the_interval_covers_the_truth_and_is_not_much_wider_than_needed(quality
     assert np.median(high - low) < (2.8 if units < 15 else 1.8) * 3.92 * values.std()  # few units count as copies
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_an_interval_that_counts_rows_is_too_narrow_for_persons():
     found = [quality_of(drawn(seed, "auc", "rows", 60, 12)).interval for seed in range(TRIALS)]
     assert np.mean([low <= truth_of("auc") <= high for low, high in found]) < 0.8
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])

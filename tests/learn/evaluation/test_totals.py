@@ -58,7 +58,6 @@ def test_outputs_that_are_not_finite_at_one_site_leave_no_metrics():
     assert (lead_of(good, broken, "auc"), lead_of(broken, good, "auc")) == (1, -1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("shares", [[0.5, 0.5], [0.9, 0.1], [0.5, 0.45, 0.05]])
 def test_luck_is_rarely_taken_for_skill(shares):
     lucky = [quality_of(classified(seed, shares, signal=0, rows=200)) for seed in range(200)]

@@ -66,7 +66,6 @@ def pretrained(folder: str) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings", [*({"method": each} for each in METHODS), {"modules": "v_proj", "alpha": 32}], ids=str
 )
@@ -86,7 +85,6 @@ def test_peft_opens_the_run_and_agrees_on_each_example_of_a_row(settings: Any, l
             torch.testing.assert_close(found[row, :, begin:end].T, expected, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("modules", [("q_proj", "1.mlp.up_proj"), "q_proj, 1.mlp.up_proj"])
 def test_only_chosen_modules_are_adapted(modules: Any, llama: str) -> None:
     names = {each.name.split("layers.")[1].split(".lora")[0] for each in made(llama, modules=modules).layout.entries}
@@ -100,7 +98,6 @@ def test_modules_of_a_built_in_model_need_no_permission(name: str, asked: bool) 
     assert any(each.field == "model.parameters.modules" for each in references(to_mapping(config))) == asked
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", ["fedem", "fedproto", "fedrep"])
 def test_algorithms_that_wrap_or_freeze_a_model_find_its_adapters(course: str, tmp_path: Path) -> None:
     bert, notes = str(save_encoder(tmp_path / "bert")), tmp_path / "notes.csv"
@@ -127,7 +124,6 @@ def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> 
     model.module.load_state_dict(former.state_dict())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("method", sweep(METHODS, ["lora", "prefix"]))
 def test_smaller_bases_learn(method: str, llama: str) -> None:
     models = [made(llama, method=method, base=base) for base in ("float32", "bfloat16", "int8", "nf4")]
@@ -138,7 +134,6 @@ def test_smaller_bases_learn(method: str, llama: str) -> None:
         learned(model)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("method", "base"), [("lora", "nf4"), ("ia3", "bfloat16")])
 def test_a_classifier_learns_on_a_smaller_base(method: str, base: str, tmp_path: Path) -> None:
     data = Dataset("texts", torch.tensor([[4, 5, 6], [7, 8, 9]]), BOTH * 0, ("a", "b"), BOTH, BOTH)
@@ -160,7 +155,6 @@ def test_a_quantized_layer_has_nearly_the_same_outputs_and_gradients(form: str, 
         assert 0 < (found - expected).norm() / expected.norm() < error
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("method", ["lora", "ia3", "prompt"])
 def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -> None:
     def kept(model: Model) -> int:
@@ -175,7 +169,6 @@ def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -
     assert torch.equal(learned(plain), learned(thrifty))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [
@@ -217,7 +210,6 @@ def test_mistakes_get_one_sentence(settings: Any, sentence: str, llama: str) -> 
         made(llama, **settings)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("package", ["peft", "bitsandbytes"])
 def test_a_missing_package_is_named(package: str, llama: str, monkeypatch: pytest.MonkeyPatch) -> None:
     made(llama, base="nf4")  # peft remembers which packages it has found

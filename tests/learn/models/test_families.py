@@ -76,7 +76,6 @@ def gradients(module: nn.Module, logits: list[Tensor]) -> tuple[Tensor, ...]:
     return torch.autograd.grad(loss, [each for each in module.parameters() if each.requires_grad])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", [*MIXING, "llama", "falcon", "gemma3", "gpt2", "mixtral", "phimoe"])
 def test_each_packed_example_has_the_logits_and_gradients_that_it_has_alone(family: str, tmp_path: Path) -> None:
     module = LanguageModel(TOKENS, saved(tmp_path, family)).eval()
@@ -88,7 +87,6 @@ def test_each_packed_example_has_the_logits_and_gradients_that_it_has_alone(fami
     torch.testing.assert_close(gradients(module, packed), gradients(module, alone), atol=1e-3, rtol=1e-3)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{"base": "bfloat16"}, {"base": "nf4"}, {"method": "ends", "ends": 1}], ids=str)
 @pytest.mark.parametrize("family", ["lfm2", "mixtral"])
 def test_the_probe_tells_a_faint_influence_from_rounding(family: str, settings: Any, tmp_path: Path) -> None:
@@ -125,7 +123,6 @@ def test_one_long_example_does_not_pad_the_short_ones() -> None:
     assert shapes == [(10, 2), (1, 40)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("family", "notes"), [("bloom", 1), ("llama", 0)])
 def test_a_course_says_once_that_examples_get_rows_of_their_own(family: str, notes: int, tmp_path: Path) -> None:
     folder = saved(save_chat_template(save_tokenizer(tmp_path / "model")), family)
@@ -139,7 +136,6 @@ def test_a_course_says_once_that_examples_get_rows_of_their_own(family: str, not
     assert sum("row of its own" in note for note in data_notes(prepare(from_mapping(course)))) == notes
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", ["lfm2", "llama"])
 def test_a_device_gives_the_logits_of_the_cpu(family: str, tmp_path: Path) -> None:
     model = built(saved(tmp_path, family), PACKED)
@@ -147,7 +143,6 @@ def test_a_device_gives_the_logits_of_the_cpu(family: str, tmp_path: Path) -> No
     torch.testing.assert_close(there.cpu(), model.module.eval()(PACKED), atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.costly
 def test_a_forward_pass_waits_once_before_the_library_computes(tmp_path: Path) -> None:
     texts, every = torch.tensor([[4, 5, 6, _], [4, 5, _, _]] * 40), torch.arange(80)
     spec = ModelSpec("text-classifier", parameters={"pretrained": str(save_encoder(tmp_path / "bert"))})
@@ -164,7 +159,6 @@ def test_a_forward_pass_waits_once_before_the_library_computes(tmp_path: Path) -
         assert sum(marks[1::2]) - sum(marks[::2]) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, {"rank": 0}, {"method": "ia3"}], ids=str)
 def test_only_the_text_part_of_a_model_with_nested_settings_trains(settings: Any, tmp_path: Path) -> None:
     model = built(saved(tmp_path, "gemma3", max_position_embeddings=64), PACKED, **settings)
@@ -172,7 +166,6 @@ def test_only_the_text_part_of_a_model_with_nested_settings_trains(settings: Any
     assert model.module.positions == 64
 
 
-@pytest.mark.costly
 def test_an_emulator_drops_layers_of_the_text_part(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole, emulator = saved(tmp_path / "whole", "gemma3", num_hidden_layers=6), str(tmp_path / "emulator")
     emulator_command([whole, "--to", emulator, "--ends", "1"])
@@ -193,7 +186,6 @@ def test_only_tokens_that_are_used_need_an_embedding(tmp_path: Path) -> None:
         model.module(beyond)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", ["gpt2", "roberta"])
 def test_a_language_model_takes_as_many_tokens_as_it_has_places(family: str, tmp_path: Path) -> None:
     folder, rows = saved(tmp_path, family), torch.full((2, 14), 5)

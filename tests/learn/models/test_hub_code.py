@@ -52,7 +52,6 @@ def ask_for_kernel() -> None:
         sys.modules["kernels"].get_kernel(KERNEL, version=1)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",

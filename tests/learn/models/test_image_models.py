@@ -36,7 +36,6 @@ def trained(model: dict, rounds: int) -> list[float]:
     return [each.metrics["train_loss"] for each in simulate(prepare(from_mapping({**tables, "model": model}))).rounds]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("norm", "layer"), [("group", nn.GroupNorm), ("batch", nn.BatchNorm2d)])
 def test_a_resnet_learns_with_either_normalisation(norm: str, layer: type) -> None:
     assert sum(isinstance(each, layer) for each in MODELS["resnet8"]((1, 8, 8), 10, norm).modules()) == 9

@@ -65,7 +65,6 @@ def test_adapters_are_all_that_trains_and_begin_by_adding_nothing(llama: str) ->
     assert torch.equal(*before)
 
 
-@pytest.mark.costly
 def test_equal_seeds_begin_alike_and_other_seeds_differ_in_nothing_that_is_frozen(llama: str, bert: str) -> None:
     for name, dataset, folder in (("language-model", texts(), llama), ("text-classifier", labelled(), bert)):
         first, same, other = (made(name, dataset, folder, 2, seed) for seed in (1, 1, 2))
@@ -74,7 +73,6 @@ def test_equal_seeds_begin_alike_and_other_seeds_differ_in_nothing_that_is_froze
         assert frozen_hash(first.module) == frozen_hash(other.module) != ""
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("rank", "gain"), [(0, 0.9), (2, 0.1)])  # random frozen embeddings limit the second
 def test_both_learn(llama: str, bert: str, rank: int, gain: float) -> None:
     spec = TrainSpec(steps=60, batch_size=9, optimizer="AdamW", lr=0.02)
@@ -194,7 +192,6 @@ def test_a_published_model() -> None:
     assert model.layout.numel < 60_000 < 22e6 < sum(weight.numel() for weight in module.parameters())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "kind", "dataset"),
     [

@@ -105,7 +105,6 @@ def test_a_sum_that_may_be_told_has_the_noise_that_was_paid_for(
     assert honest * way.local_variance >= 0.25 * (1 - 1e-9)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_rounding_is_right_in_the_mean() -> None:
     way = Distributed(4, clients=2, clip=1.0, multiplier=1e-9, bits=5, absent=0.0, dishonest=0.0)

@@ -69,7 +69,6 @@ def by_hand(name: str, module: Any, rows: list[int]) -> Tensor:
     return functional.cross_entropy(module(tokens, seen, tokens > 0).transpose(1, 2), wanted, ignore_index=0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("peers", [False, True], ids=["server", "peers"])
 @pytest.mark.parametrize("name", FOUR)
 def test_a_round_agrees_with_plain_torch(name: str, peers: bool) -> None:
@@ -92,7 +91,6 @@ def test_a_round_agrees_with_plain_torch(name: str, peers: bool) -> None:
         assert found.rounds[-1].metrics["loss"] == pytest.approx(loss.item(), rel=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", ["translator", "own"])
 def test_worker_processes_give_the_same_model(name: str) -> None:
@@ -100,7 +98,6 @@ def test_worker_processes_give_the_same_model(name: str) -> None:
     assert torch.equal(p2pfl.simulate(config, Processes(1)).params, p2pfl.simulate(config).params)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_workers_with_a_device_give_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
@@ -118,7 +115,6 @@ async def test_workers_with_a_device_give_the_same_model(tmp_path: Path, monkeyp
         await compute.close()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "hub_has_data"), [("translator", False), ("both", False), ("own", True)])
 async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_data: bool, tmp_path: Path) -> None:
     config = course(name, train={"batch_size": 5}, course={"evaluate": "clients"}, partition={"scheme": "own"})
@@ -128,7 +124,6 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_dat
     assert torch.equal(models[0], (await p2pfl.simulate(config)).params)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "name",
     sweep(
@@ -207,7 +202,6 @@ async def test_an_algorithm_wraps_the_task_and_asks_for_features() -> None:
     assert torch.equal(found.targets, setup.shards[1].labels)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", COURSES)
 def test_a_run_is_judged_and_evaluated_and_predicts_or_says_why_not(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -112,7 +112,6 @@ def logistic():
     return nn.Sequential(nn.Linear(2, 1), nn.Sigmoid())
 
 
-@pytest.mark.costly
 def test_the_verdict_predict_and_export_give_the_probabilities_of_the_model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     x = np.random.default_rng(0).normal(size=(300, 2)).astype("f")

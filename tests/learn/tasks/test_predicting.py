@@ -41,7 +41,6 @@ class TrainedRun:
         return list(csv.DictReader((self.folder / "said.csv").read_text().splitlines()))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("masks", [False, True], ids=["segmentation", "masks"])
 def test_each_pixel_gets_its_label(tmp_path: Path, masks: bool) -> None:
     more: Any = {"data": {"source": f"{FILE}:masked_scans"}, "model": {"loss": "auto"}} if masks else {}

@@ -46,7 +46,6 @@ def course(task: str, data: Any) -> Setup:
     return prepare(from_mapping(tables | {"train": {"optimizer": "Adam", "lr": 0.01, "steps": 40}}), data=data)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("task", "source"), [("spans", questions), ("sequences", copies), ("classification", reviews)])
 def test_the_loss_is_that_of_each_text_alone_and_falls(task: str, source: Any) -> None:
     setup = course(task, source())

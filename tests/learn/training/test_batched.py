@@ -116,7 +116,6 @@ specs = st.builds(
 )
 
 
-@pytest.mark.costly
 @settings(max_examples=scaled(120), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     spec=specs,
@@ -196,7 +195,6 @@ def test_one_hundred_or_one(widths: list[int], batch_size: int, many: int) -> No
             assert found.loss == alone.loss
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("tier", ["cohort", "functional"])
 @pytest.mark.parametrize("on_device", [False, True])
 def test_a_result_pins_little_memory(tier: str, on_device: bool) -> None:

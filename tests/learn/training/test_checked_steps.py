@@ -88,7 +88,6 @@ def test_a_worker_process_refuses_it_too(tmp_path: Path) -> None:
         simulate(course("fednova", function=function(tmp_path, "in_place", HEAVY)), compute=Processes(1))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("algorithm", "name", "optimizer", "given", "built_in"),
     [

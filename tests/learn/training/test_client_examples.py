@@ -48,7 +48,6 @@ def fit(module, dataset):
 """
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("method", "live"), [("spawn", True), ("forkserver", False)])
 def test_workers_that_are_no_forks_train_as_forks_do(tmp_path, method, live):
     def trained(method):

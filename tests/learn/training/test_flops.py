@@ -74,7 +74,6 @@ def test_it_does_not_load_a_compiler() -> None:
     assert not hasattr(_Counter.__torch_dispatch__, "__wrapped__")
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_no_course_loads_the_compiler_of_torch() -> None:
     """It takes a second or more in each process, and nothing is compiled."""

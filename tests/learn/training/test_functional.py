@@ -60,7 +60,6 @@ SPECS = [
 ]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("drift", [False, True])

@@ -85,7 +85,6 @@ def test_any_module(forward, momentum: float) -> None:
     assert_alike(work_of(Layered(forward), momentum=momentum, weight_decay=0.1))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "weight_decay", "proximal", "drift"),
@@ -96,7 +95,6 @@ def test_every_pull(momentum: float, weight_decay: float, proximal: float, drift
     assert_alike(work_of(Layered(FORWARDS["a residual"]), drift=drift, **spec))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_what_it_is_pulled_towards_follows() -> None:
     work = work_of(Layered(FORWARDS["a residual"]), proximal=0.5, repeat=3, follow=0.4)

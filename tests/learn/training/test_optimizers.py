@@ -146,7 +146,6 @@ VARIANTS = [
 ]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # from torch's Adagrad
 @pytest.mark.parametrize(("name", "parameters"), VARIANTS, ids=str)
@@ -192,7 +191,6 @@ def test_a_momentum_of_zero_is_not_taken_for_none():
     torch.testing.assert_close(rested, fresh / 2)  # torch dampens all gradients but the first
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "parameters"),

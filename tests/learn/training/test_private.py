@@ -402,7 +402,6 @@ def test_a_planted_example_is_found_no_more_often_than_epsilon_allows() -> None:
     assert 0.3 < found_epsilon(multiplier, delta) <= 1.0 < found_epsilon(multiplier / 2, delta)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("make", [Inline, CohortCompute, Threads, pytest.param(Processes, marks=pytest.mark.sockets)])
 async def test_every_compute_takes_the_private_steps(make: Callable[[], Compute]) -> None:
     model, shard = made(*USUAL["mlp"])

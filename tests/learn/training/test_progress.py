@@ -110,7 +110,6 @@ def check(model: Model, digits: Dataset, folder: Path, monkeypatch: pytest.Monke
     assert 0 < len(steps) <= expected.steps - 6  # the first five steps were not repeated
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_each_optimizer_continues(
     name: str, mlp: Model, digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -48,7 +48,6 @@ def small(digits: Dataset) -> Shard:
     return Shard(digits, digits.train_indices[100:147])
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "weight_decay", "tolerance"), [(0.0, 0.0, 0.0), (0.9, 0.0, 0.0), (0.0, 0.1, 1e-6), (0.8, 0.05, 1e-6)]
@@ -170,7 +169,6 @@ def test_smoothed_labels_in_the_fused_tier(digits: Dataset) -> None:
     assert torch.allclose(fit_one(work).params, fit_plainly(work).params, rtol=0, atol=1e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"momentum": 0.9}, {"clip": 0.1}, {"sam_rho": 0.2}, {"optimizer": "Adam"}])
 @pytest.mark.parametrize("batch", [2, 5, 7])
@@ -208,7 +206,6 @@ def test_gradients_that_are_one_tensor_are_scaled_once() -> None:
         assert torch.allclose(found.params, -expected, atol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_fit_is_a_pure_function(digits: Dataset) -> None:
     model = build_model(ModelSpec(), digits, 0)
@@ -313,7 +310,6 @@ def test_mistakes(digits: Dataset, spec: TrainSpec, words: str) -> None:
         fit(model.initial, model, small(digits), spec, 0)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_federated_averaging_learns_the_digits(digits: Dataset) -> None:
     """Eight clients with Dirichlet(0.3) labels. Known accuracies: about 0.41, 0.88, 0.94 after 1, 5, 10 rounds."""

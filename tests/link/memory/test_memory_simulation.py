@@ -59,7 +59,6 @@ async def star(network: MemoryNetwork, *leaves: str) -> AsyncIterator[list[Node]
 # -- conditions --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_transfer_takes_its_latency_and_its_bytes() -> None:
     async with star(MemoryNetwork(latency_ms=50, bandwidth_mbps=8), "a") as (hub, a):
@@ -248,7 +247,6 @@ async def test_names_that_cannot_be_meant_are_refused() -> None:
 # -- runs that repeat --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_a_masked_mean_repeats_with_its_seed_and_only_then() -> None:
     first, again, other = Recording(1), Recording(1), Recording(2)
@@ -280,7 +278,6 @@ def test_the_nodes_of_a_seeded_network_have_different_secrets() -> None:
     assert len({each.draw(16) for each in signers}) == 4
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_groups_with_faults_repeat_in_other_processes() -> None:
     def printed(hash_seed: str) -> list[str]:

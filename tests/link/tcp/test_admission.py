@@ -112,7 +112,6 @@ def test_an_ipv6_network_is_one_host() -> None:
     assert [knock(doors, "192.0.2.1") for _ in range(10)][-1] is HTTPStatus.TOO_MANY_REQUESTS
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_many_hosts_cost_bounded_memory() -> None:
     clock = Clock()

@@ -71,7 +71,6 @@ async def sizes_through_proxy(limit: int, *, is_relayed: bool) -> list[int]:
     return sizes
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_relayed", [False, True])
 async def test_a_large_tensor_passes_a_proxy_with_the_usual_limit(is_relayed: bool) -> None:
     sizes = await sizes_through_proxy(MIB, is_relayed=is_relayed)

@@ -355,7 +355,6 @@ async def test_tofu_needs_company_to_listen_beyond_this_machine(tmp_path: Path) 
         await (await far.listen("0.0.0.0:0", lambda link: None)).close()
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_whoever_is_taken_off_the_allow_list_loses_its_link(tmp_path: Path) -> None:
     allowed = tmp_path / "allowed"

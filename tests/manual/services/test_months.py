@@ -17,7 +17,7 @@ import p2pfl
 from tests.end_to_end.process import free_port
 from tests.manual.services.page import FILES, write
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 ROOT = Path(__file__).parents[3]
 FOUNDERS = ["north", "south", "east", "west"]

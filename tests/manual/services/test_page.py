@@ -33,7 +33,6 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.costly
 def test_the_test_on_the_page_passes_on_a_plain_event_loop(folder):
     write(folder, "test_learner.py")
     names = runpy.run_path("test_learner.py")

@@ -119,7 +119,6 @@ async def test_a_false_record_is_a_violation_of_the_node_that_told_it() -> None:
         assert ann.violations == eve.violations == 0
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 async def test_loopback_addresses_are_for_nodes_on_this_machine() -> None:

@@ -64,7 +64,6 @@ async def everybody_linked(*roles: object, ring: bool = False) -> AsyncIterator[
         yield nodes
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("heavy", [False, True])
 @pytest.mark.parametrize(("count", "ring"), [(4, False), full(8, True)])

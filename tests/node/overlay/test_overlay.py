@@ -103,7 +103,6 @@ def assert_sound(graph):
     assert sum(degrees) / len(degrees) == pytest.approx(DEGREE, abs=1)
 
 
-@pytest.mark.costly
 def test_nodes_that_dial_one_contact_form_a_random_graph_and_know_few_others():
     async def test(crowd):
         await crowd.grow(50)
@@ -116,7 +115,6 @@ def test_nodes_that_dial_one_contact_form_a_random_graph_and_know_few_others():
     with_crowd(test)
 
 
-@pytest.mark.costly
 def test_the_graph_heals_when_half_of_the_nodes_are_killed_at_once():
     async def test(crowd):
         await crowd.grow(30)
@@ -141,7 +139,6 @@ def test_records_of_dead_nodes_die_out():
     with_crowd(test)
 
 
-@pytest.mark.costly
 def test_two_halves_find_each_other_after_a_long_split():
     async def test(crowd):
         await crowd.grow(20)
@@ -218,7 +215,6 @@ def test_a_forged_record_in_a_sample_is_refused():
     with_crowd(test)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", [0, full(1), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
     rng, count = Random(seed), 10

@@ -44,7 +44,6 @@ def _here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.costly(but=["boost"])
 @pytest.mark.parametrize("algorithm", ["fedavg", "boost", "glm"])
 def test_the_document_has_the_study_its_rows_and_its_results(algorithm):
     html, report = reported(algorithm, *["--course.rounds", "10"] * (algorithm != "glm"))

@@ -58,7 +58,6 @@ def repeated(privacy: str, rounds: int, clients: int = 6, **settings: object) ->
     return Played(FEDAVG, chosen, build("star", clients + 1), recast=recast).play()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("groups", [0, 3])
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_a_server_that_sends_a_model_twice_gets_one_sum_from_it(privacy: str, groups: int) -> None:
@@ -71,7 +70,6 @@ def test_a_server_that_sends_a_model_twice_gets_one_sum_from_it(privacy: str, gr
     assert not played.told(AggregationFailed) and not played.missing
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_a_server_that_has_lost_a_sum_goes_on_from_a_model_beside_its_own(privacy: str) -> None:
     """So it is after a crash between the end of a session and the end of its round."""

@@ -148,7 +148,6 @@ CASES = [
 ]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("way", "change"), CASES)
 def test_a_leader_of_three_that_alters_its_round_is_replaced(monkeypatch, course, way, change):
     honest = honest_run(way, 3)
@@ -156,7 +155,6 @@ def test_a_leader_of_three_that_alters_its_round_is_replaced(monkeypatch, course
     assert_replaced(course(3).run(), honest, 3)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("way", ["sliced", "masked", "both"])
 @pytest.mark.parametrize("change", [mean, members])
@@ -174,7 +172,6 @@ def test_peers_outside_of_a_sum_sign_only_what_its_members_have_signed(monkeypat
     assert_replaced(course(7, fraction=0.43).run(), honest, 7)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("way", ["masked"])
 @pytest.mark.parametrize("forgery", [None, "seed", "mask"])
 def test_the_masks_of_a_lost_member_follow_from_the_key_that_it_has_signed(monkeypatch, course, forgery):

@@ -68,7 +68,6 @@ def alive_at_each_step(monkeypatch, **course):
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("coordinator", ["elect", "fixed"])
 def test_a_masked_step_finds_only_the_state_that_it_starts_from(monkeypatch, coordinator):
     assert alive_at_each_step(monkeypatch, privacy=MASKED, coordinator=coordinator) == {("model", 1), ("v", 1)}
@@ -128,7 +127,6 @@ def test_a_model_is_hashed_when_it_is_made_and_before_it_is_trained(monkeypatch,
     assert max(passes.values()) == most
 
 
-@pytest.mark.costly
 def test_a_peer_that_asks_for_a_freed_mean_fetches_the_state_instead(monkeypatch):
     refusals = []
     replay = TrainingPeer.replay

@@ -42,7 +42,6 @@ def leaders(run):
     return [event.seat for event in run.told(LeaderElected, 2)]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("change", [lambda params: params * 1.01, with_nan], ids=["scaled", "NaN"])
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])

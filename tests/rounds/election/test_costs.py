@@ -11,7 +11,6 @@ pytestmark = pytest.mark.slow
 SMALLER = 20  # than the benchmark's model, on links that are so many times slower
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicer, "_TURN_SECONDS", slicer._TURN_SECONDS * SMALLER)  # small messages are slower too
@@ -20,14 +19,12 @@ def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypa
     assert among.seconds <= 0.25 * star.seconds
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", [full("plain"), "secagg"])
 def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     # Keys, checksums and the held sum do not shrink with the model. Here they are 0.4 of this small one.
     assert cost("elect", privacy, 32, 1_000_000).models <= 2.4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("peers", [32, full(128)])
 def test_no_peer_of_a_large_group_sends_three_times_the_median(peers: int) -> None:
     assert load(peers).skew <= 3

@@ -105,7 +105,6 @@ def sums(monkeypatch):
     return found
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", KINDS)
 def test_the_leader_raises_the_threshold_for_an_unlisted_member(monkeypatch, sums, privacy):
     list_hosts(monkeypatch, range(3))
@@ -113,7 +112,6 @@ def test_the_leader_raises_the_threshold_for_an_unlisted_member(monkeypatch, sum
     assert sums == [([0, 1, 2, 3], 4)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", KINDS[:3])
 def test_peers_refuse_the_usual_threshold_for_five_of_eight(monkeypatch, few_retries, privacy):
     pick(monkeypatch, range(5))
@@ -122,7 +120,6 @@ def test_peers_refuse_the_usual_threshold_for_five_of_eight(monkeypatch, few_ret
         course(8, privacy).run()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", KINDS)
 def test_a_second_node_of_the_leader_hides_nobody(monkeypatch, few_retries, sums, privacy):
     list_hosts(monkeypatch, range(3))
@@ -133,7 +130,6 @@ def test_a_second_node_of_the_leader_hides_nobody(monkeypatch, few_retries, sums
     assert run.told(AggregationLeft, 1) and not sums
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", KINDS[1:3])
 def test_peers_with_one_address_warn_once_and_go_on(monkeypatch, sums, privacy):
     list_hosts(monkeypatch, [0])
@@ -142,7 +138,6 @@ def test_peers_with_one_address_warn_once_and_go_on(monkeypatch, sums, privacy):
     assert sums == [([0, 1, 2, 3, 4], 4)] * 2
 
 
-@pytest.mark.costly
 def test_a_peer_that_falls_back_insists_on_its_hosts_among_the_dealers(monkeypatch, few_retries):
     deal, ids = Interpolator.deal, frozenset({id_of(1), id_of(4)})
 
@@ -162,13 +157,11 @@ def test_a_policy_of_secure_sums_asks_for_a_list_at_once(monkeypatch):
     assert refusal.value.rules == ("require",)
 
 
-@pytest.mark.costly
 def test_a_listed_seat_without_data_is_not_waited_for(monkeypatch, few_retries):
     list_hosts(monkeypatch, range(3))
     assert course(4, server_trains=False).run().told(HostsUnverified, 1)
 
 
-@pytest.mark.costly
 def test_a_lost_host_is_waited_for_ten_minutes_before_unlisted_ones_take_its_place(monkeypatch):
     monkeypatch.setattr("p2pfl.rounds.server.attempts._SIMULATED_RETRIES", 40)
     list_hosts(monkeypatch, range(3))
@@ -184,7 +177,6 @@ def test_a_lost_host_is_waited_for_ten_minutes_before_unlisted_ones_take_its_pla
     assert [each.participants for each in run.told(RoundEnded)] == [4, 3]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("gone", "threshold"), [(None, 4), (["old"], 3)])
 def test_an_allow_list_counts_without_the_hosts_that_are_gone(monkeypatch, sums, gone, threshold):
     allowed = frozenset({*map(id_of, range(4)), "old host"})
@@ -196,7 +188,6 @@ def test_an_allow_list_counts_without_the_hosts_that_are_gone(monkeypatch, sums,
     assert sums == [([0, 1, 2, 3], threshold)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("n", "settings"),
     [
@@ -211,7 +202,6 @@ def test_a_cohort_of_four_keeps_its_threshold(sums, n, settings):
     assert {(len(seats), threshold) for seats, threshold in sums} == {(4, 3)}
 
 
-@pytest.mark.costly
 def test_a_sum_of_hosts_outside_the_cohort_needs_all_their_shares(monkeypatch, sums):
     course(8, fraction=0.5).run()
     others = sorted(set(range(8)).difference(sums[0][0]))
@@ -220,7 +210,6 @@ def test_a_sum_of_hosts_outside_the_cohort_needs_all_their_shares(monkeypatch, s
     assert sums[1] == (others, 4)
 
 
-@pytest.mark.costly
 def test_a_retry_keeps_the_rest_of_its_cohort(monkeypatch, sums):
     course(12, fraction=0.25).run()
     lose_before_masking(monkeypatch, course(12, fraction=0.25), 1).run()
@@ -234,7 +223,6 @@ def test_a_course_that_samples_goes_on_with_a_short_list(monkeypatch, few_retrie
     assert run.told(HostsUnverified) and not run.told(AggregationLeft)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("privacy", "fraction"), [("secagg", 1.0), ("threshold", 1.0), ("secagg", 0.67)])
@@ -265,7 +253,6 @@ def test_an_update_that_others_could_unmask_enters_no_minority(monkeypatch, sums
     assert [len(seats) for seats, _ in sums] == [3]
 
 
-@pytest.mark.costly
 def test_a_model_serves_only_one_round_and_so_only_one_cohort(monkeypatch):
     attempt, check = SecureAggregation._attempt, SecureAggregation._check_size
 
@@ -293,7 +280,6 @@ def test_the_next_leader_finishes_a_sum_with_a_raised_threshold(monkeypatch, sum
     assert sums == [([0, 1, 2, 3], 4)] * 2
 
 
-@pytest.mark.costly
 def test_a_death_brings_no_update_into_a_sum_below_its_min_cohort(monkeypatch, sums):
     lose_before_masking(monkeypatch, course(7, floors={1: SiteMinimums(min_cohort=7)}), 1).run()
     assert [seats for seats, _ in sums] == [[0, 2, 3, 4, 5]]
@@ -330,7 +316,6 @@ def test_metrics_need_three_known_hosts_too(monkeypatch):
     assert course(4, evaluate="clients").run().told(MetricsMissing)
 
 
-@pytest.mark.costly
 def test_a_peer_that_only_evaluates_warns_too(monkeypatch):
     list_hosts(monkeypatch, [0])
     assert len(course(7, server_trains=False, evaluate="clients", unseen=0.5).run().told(HostsUnverified)) == 6

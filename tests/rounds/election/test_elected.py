@@ -62,7 +62,6 @@ def dies_in_round(run, round):
     return run
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", EACH)
 def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     """Seat 0 has no examples here, so its death changes nothing but the leader."""
@@ -75,7 +74,6 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     assert not calm.told(StateDiffers) and not stricken.told(StateDiffers)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("feature", FEATURES)
 def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     fixed = peers("fedopt", 5, coordinator="fixed", **FEATURES[feature]).run()
@@ -86,7 +84,6 @@ def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     assert run.troubles == []
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("feature", FEATURES)
 def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
     run = dies_in_round(peers("fedopt", 5, **FEATURES[feature]), 2).run()
@@ -94,7 +91,6 @@ def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
     assert all(event.participants for event in run.told(RoundEnded)) and not run.told(StateDiffers)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [FEATURES["best"], FEATURES["patience"], FEATURES["a sampler"]], ids=str)
 def test_a_successor_knows_the_best_model_and_what_the_sampler_has_seen(settings):
     fixed = peers("fedopt", 5, coordinator="fixed", server_trains=False, **settings).run()
@@ -125,7 +121,6 @@ def test_three_peers_are_enough_for_a_secure_sum_and_two_wait():
     assert sum(event.participants == 3 for event in run.told(RoundEnded)) >= 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("n", "strict"), [(3, False), (4, True)])
 def test_peers_that_are_too_few_for_the_course_or_for_a_policy_wait_and_lose_no_round(n, strict):
     """Seat 2 dies while it trains. Seat 1 may have a policy that does not count the reader of a sum."""
@@ -184,7 +179,6 @@ def test_a_sum_that_is_lost_after_the_masks_costs_no_round_even_if_training_has_
     assert [event.round for event in run.told(ModelShifted)] == [1]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("chosen", "summed"), [(4, False), (5, True)])
 @pytest.mark.usefixtures("few_retries")
 def test_a_leader_cannot_pick_fewer_than_half_of_the_peers_for_a_sum(monkeypatch, chosen, summed):
@@ -212,7 +206,6 @@ def test_the_state_tells_nothing_that_a_leader_has_measured_on_its_own_examples(
     assert values(target_accuracy=0.2)["ended"] == "the target is reached"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("forgets", [False, True])
 def test_an_algorithm_of_ones_own_gives_the_bits_of_a_server_and_is_told_if_its_state_is_not_whole(tmp_path, forgets):
     source = (Path(__file__).parents[3] / "examples/own_algorithm.py").read_text()

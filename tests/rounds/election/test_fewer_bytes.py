@@ -29,7 +29,6 @@ def course(more, **settings):
     return peers("fedavgm", 4, {"model": MODEL, **more}, rounds=2, evaluate="none", **settings).run()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("more", "share"), FEWER.values(), ids=FEWER)
 def test_the_busiest_peer_sends_less_and_the_bits_are_those_of_a_server(monkeypatch, more, share):
     def most_bytes(more):

@@ -32,7 +32,6 @@ def dies_while_revealing(monkeypatch, run, reached):
     return run
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("n", "reached", "privacy", "is_sliced"),
     [(4, 3, MASKED, False), full(4, 1, MASKED, True), (5, 4, "secagg", True), full(7, 1, MASKED, False)],

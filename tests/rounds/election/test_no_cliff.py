@@ -30,7 +30,6 @@ def first_sliced(n):
     return next(hidden for hidden in range(1, 4000) if is_worth_slicing(n, 4 * (75 * hidden + 10)))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("n", "latency_ms"), [(4, 25), full(3, 1), full(8, 1), full(8, 100), full(16, 25)])
 def test_a_model_just_below_the_size_for_slices_is_hardly_slower(way, n, latency_ms):

@@ -54,7 +54,6 @@ def test_after_the_first_term_any_two_quorums_of_successive_rounds_overlap(befor
     assert before & present <= now <= before | present
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", [full("plain"), "secagg+consistency"])
 def test_the_course_outlives_all_peers_with_which_it_began(privacy):
     run = open_peers(4, privacy=privacy)
@@ -110,7 +109,6 @@ def test_voting_out_the_dead_lets_three_of_five_die_one_after_the_other():
     assert {VotersChanged((1, 2, 3, 4), 3), VotersChanged((2, 3, 4), 2)} <= set(run.told(VotersChanged))
 
 
-@pytest.mark.costly
 def test_a_minority_commits_nothing_names_whom_it_waits_for_and_is_voted_in_again():
     run = open_peers(5, rounds=60)
 

@@ -72,7 +72,6 @@ def committed(run):
     return candidate.consensus.committed, candidate.replica[candidate.consensus.committed.state].state
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("by_slices", [False, True])
 @pytest.mark.parametrize("protection", PROTECTIONS)
 def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, monkeypatch):
@@ -98,7 +97,6 @@ def test_without_masks_a_peer_that_never_leads_gets_slices_of_all_updates(monkey
     assert len({heard.sender for heard in tap.heard}) == 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("protection", PROTECTIONS)
 def test_the_state_and_the_certificate_count_single_sites_only_where_the_terms_say_so(protection):
     setup = prepared(protection)

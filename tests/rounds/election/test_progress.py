@@ -67,7 +67,6 @@ def leaders(run: Peers, seat: int = 4) -> list[int]:
 # -- a training that hangs or crawls -----------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize(
@@ -99,7 +98,6 @@ def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, setting
     assert leaders(run) == [0, 1]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("settings1-0-3600")
 @pytest.mark.parametrize(("hung", "limit"), [(0, 3600), (1, 300)])
 @pytest.mark.parametrize("settings", [{}, FIXED])
@@ -109,7 +107,6 @@ def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, s
     assert limit < ends(run)[hung] < limit + 10
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize("settings", [{}, FIXED])
@@ -121,7 +118,6 @@ def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, setting
     assert not run.troubles
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("settings", [{}, FIXED])
 @pytest.mark.parametrize(
@@ -167,7 +163,6 @@ def test_a_deadline_keeps_its_meaning(course):
     assert updates(run) == [5] * 3
 
 
-@pytest.mark.costly
 def test_a_hung_adder_of_a_slice_is_passed_over(course, monkeypatch):
     add = Slicer.add
 
@@ -203,7 +198,6 @@ async def restart(run: Peers, seats, after_rounds: int, down_seconds: float = 1.
         await run.world.restart(seat)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("settings", "seat", "factor", "missed"),
     [
@@ -222,7 +216,6 @@ def test_a_site_that_slows_down_is_back_for_good_after_its_late_answer(course, s
     assert len(run.told(RoundMissed, seat)) == len(run.told(RoundMissed)) == (not is_server)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [MASKED, FIXED | MASKED])
 def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
     run = course(lambda seat, round: 500.0 if seat == 2 and round >= 2 else 1.0, 3, rounds=4, **settings)
@@ -230,7 +223,6 @@ def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
     assert max(gaps(run)) < 540
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("settings", "seconds"), [({}, 62), (FIXED, 302), full(MASKED, 62)])
 def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch, settings, seconds):
     score = Outbox.score
@@ -245,7 +237,6 @@ def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch
     assert updates(run) == [5] * 5 + [4] + [5] * 20
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [full({}), FIXED])
 def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatch, settings):
     score = Outbox.score
@@ -260,7 +251,6 @@ def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatc
     assert not run.troubles
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, full(FIXED)])
 def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
     def seconds(seat, round):
@@ -273,7 +263,6 @@ def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
     assert updates(run)[-3:] == [3] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     ("settings", "seats", "limit"), [({}, range(5), 60), (MASKED, range(5), 60), (FIXED, [0], 300)]
@@ -286,7 +275,6 @@ def test_a_restart_gives_a_hung_site_no_new_time(course, settings, seats, limit,
     assert limit < sum(gaps(run)) < limit + 40
 
 
-@pytest.mark.costly
 def test_the_next_leader_knows_of_a_late_answer(course):
     run = course(lambda seat, round: 70.0 if seat == 3 and round in (2, 9) else 4.0, rounds=10)
     with_journals(run).run(restart(run, [0], after_rounds=7, down_seconds=20))
@@ -315,7 +303,6 @@ def test_a_site_that_misses_a_deadline_is_told(course, settings):
     assert [event.round for event in run.told(RoundMissed, 2)] == [2]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize(("settings", "grace"), [({}, 5), (FIXED, 30)])
 @pytest.mark.parametrize("is_frozen", [False, True])
@@ -351,7 +338,6 @@ def test_a_frozen_site_has_until_the_deadline(course, monkeypatch, settings):
 # -- a leader without progress -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("owner", "name"), [(TermLeader, "_measure"), (TermLeader, "_ask"), (TrainingPeer, "_keep_vote")]
 )
@@ -370,7 +356,6 @@ def test_a_leader_whose_own_work_hangs_is_replaced(course, monkeypatch, owner, n
     assert len(run.told(LeaderStalled, 0)) == 1
 
 
-@pytest.mark.costly
 def test_work_that_is_long_at_every_leader_gets_done(course, monkeypatch):
     async def measure(leader, params, round):
         await asyncio.sleep(100 if round in (3, 5) else 0)
@@ -382,7 +367,6 @@ def test_work_that_is_long_at_every_leader_gets_done(course, monkeypatch):
     assert not run.troubles
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("seconds", "settings"),
     [(lambda seat, round: 400.0 if round == 3 else 1.0, {}), (lambda *_: 1.0, {"round_seconds": 320})],
@@ -423,7 +407,6 @@ def rounds_within(run: Peers, seconds: float, seat: int, how: str) -> float:
     return (max(event.round for event in run.told(RoundEnded)) - 10) * usual / seconds
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize("how", ["killed", "silent", "frozen"])
@@ -433,7 +416,6 @@ def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_round
     assert share >= 0.8
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("how", [full("killed"), "frozen"])
 def test_a_fixed_server_soon_stops_waiting_for_a_client_that_comes_and_goes(course, monkeypatch, how):
     monkeypatch.setattr(Node, "pauses", how == "frozen")

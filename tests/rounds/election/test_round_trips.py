@@ -38,7 +38,6 @@ def round_trips(**course):
     return (seconds(400) - seconds(300)) / 0.2
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])
 def test_a_round_takes_seven_round_trips(monkeypatch, sliced_from):
     monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)

@@ -51,7 +51,6 @@ def sizes_by_seat(monkeypatch):
     return sizes
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", EACH)
 def test_each_algorithm_gives_the_bits_of_a_fixed_server(name):
     fixed = peers(name, coordinator="fixed", server_trains=False).run()
@@ -60,7 +59,6 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server(name):
     assert not run.told(StateDiffers)
 
 
-@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(
     "course", [{}, {"privacy": "secagg"}, {"privacy": "secagg", "weights": "equal", "more": DDP}], ids=str
@@ -80,7 +78,6 @@ def test_all_peers_add_and_nobody_fetches_from_the_leader(monkeypatch, course):
     assert {len(each) for each in sizes.values()} == {3} and len(sizes) == 5
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @both
 @pytest.mark.parametrize("step", ["add", "whole"])
@@ -99,7 +96,6 @@ def test_the_slice_of_an_owner_that_dies_goes_to_others_in_the_same_round(monkey
     assert not run.told(AggregationFailed) and not run.told(StateDiffers)
 
 
-@pytest.mark.costly
 @both
 def test_an_owner_that_gives_another_slice_than_it_has_named_is_noticed_and_passed_over(monkeypatch, privacy):
     honest, add = peers(n=5, privacy=privacy, rounds=1).run(), Slicer.add
@@ -206,7 +202,6 @@ def test_no_adder_is_named_for_a_sender_that_gives_each_other_checksums(monkeypa
     assert asked and not run.told(SliceWrong)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @both
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
@@ -242,7 +237,6 @@ def test_garbled_slices_cost_an_update_only_if_two_adders_get_them(monkeypatch, 
     assert len(run.told(UpdateMissing)) == 5 - participants and not run.told(SliceWrong)
 
 
-@pytest.mark.costly
 def test_a_slow_peer_gets_a_smaller_slice_and_the_bits_stay(monkeypatch):
     more = {"model": {"name": "mlp", "hidden": [64]}}
     expected, sizes = peers(n=5, rounds=4, more=more).run().model(0), sizes_by_seat(monkeypatch)
@@ -257,7 +251,6 @@ def test_a_slow_peer_gets_a_smaller_slice_and_the_bits_stay(monkeypatch):
     assert sizes[4] == sorted(sizes[4], reverse=True) and sizes[4][-1] < sizes[1][-1] / 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 def test_a_peer_behind_a_relay_gets_no_slice(monkeypatch, seat):
     expected, sizes, run = peers(n=5).run().model(0), sizes_by_seat(monkeypatch), peers(n=5)

@@ -60,7 +60,6 @@ def participants(run):
     return [event.participants for event in run.told(RoundEnded)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("privacy", "is_sliced"), [full(MASKED, False), (MASKED, True), ("plain", False)])
 def test_the_model_is_the_same_and_nothing_is_fetched_from_the_leader(monkeypatch, privacy, is_sliced):
     expected = direct_model(privacy)
@@ -88,7 +87,6 @@ def lies(body):
     return piece_body(piece.hash, piece.number, memoryview(bytes(body.bulk)), body.reveals)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("change", [keeps_silent, lies])
 def test_a_member_that_passes_nothing_right_on_changes_nothing(monkeypatch, change):
     expected = direct_model()
@@ -141,7 +139,6 @@ def killed_at(monkeypatch, stage, victim, seconds, *, silently=False):
     return run.run()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_member_that_vanishes_costs_at_most_its_own_update(monkeypatch, stage):
     run = killed_at(monkeypatch, stage, 3, 0.005, silently=True)
@@ -149,7 +146,6 @@ def test_a_member_that_vanishes_costs_at_most_its_own_update(monkeypatch, stage)
     assert len({run.model(seat) for seat in range(N) if seat != 3}) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.smoke
 @pytest.mark.parametrize("seconds", [0.005, 0.015], ids=["nobody has all pieces", "the heads have them"])

@@ -38,7 +38,6 @@ def root_of(run):
     return roots[0] if len(trees) == run.world.n and len(roots) == 1 else None
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", GOSSIP)
 def test_every_algorithm_ends_with_one_model(name):
     run = Finishing(prepared(name, rounds=3, finish="agree")).play()
@@ -47,7 +46,6 @@ def test_every_algorithm_ends_with_one_model(name):
     torch.testing.assert_close(run.finals[0], run.mean())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "topology",
     [
@@ -184,7 +182,6 @@ def test_each_side_of_a_partition_agrees_by_itself():
         torch.testing.assert_close(run.finals[side[0]], run.mean(side))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(36), range(1)))
 def test_an_open_course_ends_with_one_model_while_nodes_come_and_go(seed):
     draw, n = Random(seed), 12

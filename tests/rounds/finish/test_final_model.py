@@ -72,7 +72,6 @@ def test_a_restarted_node_has_its_personal_model():
     assert torch.equal(run.finals[2], calm.finals[2]) and run.distinct() == 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "finish"), [("dpsgd", "agree"), ("dpsgd", "own"), ("epidemic", "agree")])
 def test_nodes_fine_tune_the_model_that_they_end_with(name, finish):
     setup = whole_batches(RING, name=name, finish=finish, finetune_epochs=3, finetune_lr=0.1)

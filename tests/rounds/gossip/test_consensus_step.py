@@ -37,21 +37,18 @@ def left(kind, spec, gamma, rounds=150):
     return float((x - x.mean(0)).norm() / (first - first.mean(0)).norm())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(COMPRESSED, ["four bits", "signs", "a random tenth"]))
 def test_nodes_that_send_differences_agree(name):
     spec = COMPRESSED[name]
     assert left(Replicated, spec, step_of_differences(spec)) < 0.5
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(COMPRESSED, ["two bits", "three tenths", "a random tenth"]))
 def test_nodes_that_send_whole_models_do_not_drift_apart(name):
     spec = COMPRESSED[name]
     assert left(Squeezing, spec, step_of_models(spec)) < 1
 
 
-@pytest.mark.costly
 def test_they_do_if_they_go_further():
     tenth = COMPRESSED["a tenth"]
     assert left(Replicated, tenth, 1.0, rounds=60) > 1

@@ -23,7 +23,6 @@ def setup_of(course: dict[str, Any], **tables: dict[str, Any]) -> Setup:
     return prepare(from_mapping({**usual, "course": {"name": "dpsgd", "rounds": 30} | course, **tables}))
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "topology"),

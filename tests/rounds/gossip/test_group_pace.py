@@ -50,7 +50,6 @@ def end_of(run, seat):
     return at
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "case",
     sweep([f"{name}, {side}" for name in IN_STEP for side in SIDES], ["dpsgd, one", "pushsum, two", "open, two"]),
@@ -68,7 +67,6 @@ def test_fast_nodes_that_were_cut_off_mix_until_the_end(monkeypatch, case):
         assert len([at for at, _ in run.told(RoundEnded, 4) if CUT < at < healed]) >= 5, "both sides went on"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "case", sweep([f"{name}, {side}" for name in OWN_PACE for side in SIDES], ["swift, two", "open adpsgd, two"])
 )
@@ -90,7 +88,6 @@ def test_a_fast_minority_does_not_run_the_rounds_of_all_samples(monkeypatch, cas
     assert any(at > HEALED + 20 for at, _ in run.told(RoundStarted, 4))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("side", sweep(SIDES, ["one"]))
 def test_streaming_nodes_that_were_cut_off_drag_nobody_to_the_end(monkeypatch, side):
     course = {"name": "gossip-diloco", "fragments": 1, "history": 8, "rounds": 80}
@@ -105,7 +102,6 @@ def test_a_node_that_is_cut_off_in_its_first_round_waits_before_it_guesses_the_p
     assert len([at for at, _ in run.told(RoundEnded, 4) if at < 20]) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(["dpsgd", "swift", "pushsum", "plexus", "gossip-diloco"], ["dpsgd", "swift"]))
 def test_a_node_that_stays_cut_off_ends_about_when_the_others_do(monkeypatch, name):
     course = {"name": name, "rounds": 12, **({"fragments": 1} if name == "gossip-diloco" else {})}

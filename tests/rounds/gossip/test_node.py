@@ -145,7 +145,6 @@ BY_SILENCE = [
 ]  # without a deadline these two need pings
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -188,7 +187,6 @@ def spread(played):
 # -- nodes that go, and come back --------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @mainly("dpsgd, deadline", "pushsum, free", "swift")
 def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     played = gossip(name, 15)
@@ -203,7 +201,6 @@ def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     assert all(len(rounds_of(played, seat)) == 15 for seat in (0, 2, 3, 4, 5))
 
 
-@pytest.mark.costly
 @mainly("dpsgd", "adpsgd")
 def test_a_node_that_was_killed_and_comes_back_without_a_state_takes_part_within_five_seconds(name):
     played = gossip(name, 40)
@@ -243,7 +240,6 @@ def test_a_node_that_comes_back_while_another_is_gone_for_good_does_not_wait_for
     assert ended(played) == {0, 1, 3, 4, 5}
 
 
-@pytest.mark.costly
 @mainly("dpsgd", "gossip-learning")
 def test_a_node_that_goes_on_from_its_state_is_heard_again(name):
     played = gossip(name, 30)
@@ -316,7 +312,6 @@ def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "name",
     sweep([name for name in ALGORITHMS if name not in ("adpsgd", "swift", "pushsum, free")], ["pushsum, deadline"]),

@@ -29,7 +29,6 @@ def course(name, n, rounds, degree=3, **more):
     return {"course": table, "topology": {"open": True, "n": n, "degree": degree}, **SMALL, **more}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "weights"), [("dpsgd", "examples"), ("dpsgd", "equal"), ("adpsgd", "equal")])
 def test_mixing_keeps_the_mean_while_links_change(name, weights, monkeypatch):
     """Nobody trains here, and a node of adpsgd tells its rows only after a training."""
@@ -59,7 +58,6 @@ def test_mixing_keeps_the_mean_while_links_change(name, weights, monkeypatch):
     assert torch.stack(list(outcome.own.values())).std(0).mean() < 0.3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", OPENING)
 def test_a_course_learns_although_its_first_nodes_are_replaced_and_the_network_splits(name):
     events = []
@@ -72,7 +70,6 @@ def test_a_course_learns_although_its_first_nodes_are_replaced_and_the_network_s
     assert outcome.rounds[-1].metrics["accuracy_min"] > 0.85
 
 
-@pytest.mark.costly
 def test_a_quiet_course_has_no_trouble_and_is_the_same_each_time():
     troubles = []
 
@@ -85,7 +82,6 @@ def test_a_quiet_course_has_no_trouble_and_is_the_same_each_time():
     assert not troubles
 
 
-@pytest.mark.costly
 def test_the_reported_gap_is_that_of_the_graph():
     """Three nodes are a full graph. Twenty of degree 3 mix far more slowly."""
     runs = (p2pfl.simulate(course("dpsgd", n, 17, course={"weights": "equal"})) for n in (3, 20))
@@ -106,7 +102,6 @@ def test_the_probe_estimates_the_gap_of_the_weights(graph):
     assert exact - 0.01 < np.mean([probe.gap for probe in probes]) < exact + 0.06
 
 
-@pytest.mark.costly
 def test_noise_for_each_node_and_robust_rules_work_in_an_open_course():
     noised = course("dpsgd", 5, 4, privacy={"mode": "ldp", "epsilon": 8.0}, availability={"replaced": 0.2})
     assert len(p2pfl.simulate(noised).rounds) == 4

@@ -180,7 +180,6 @@ def repeats(played):
     return [seat.roles[0].repeats for seat in played.world.seats.values()]
 
 
-@pytest.mark.costly
 @each_course
 def test_all_end_together_where_one_is_ten_times_as_slow(name):
     played = play(name, slow=[2]).play()
@@ -194,7 +193,6 @@ def test_all_end_together_where_one_is_ten_times_as_slow(name):
         assert repeats(played)[2] == 0 and min(repeats(played)[:2]) > 2 * ROUNDS
 
 
-@pytest.mark.costly
 def test_a_fast_node_repeats_as_quickly_as_it_has_played():
     """Rounds take it a hundredth of a second; if it waited between repetitions, slower ones would hear old models."""
     played = play("swift", slow=[2], devices=DeviceSpec(examples_per_second=2400), evaluate="none").play()

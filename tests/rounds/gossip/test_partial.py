@@ -83,7 +83,6 @@ def test_what_is_private_is_trained_and_never_mixed(course, settings, step):
     assert played.world.seats[0].roles[0].parts.numel in ((64 * 6 + 6), 2 * (64 * 6 + 6)), "and only the rest travels"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "settings"),
     [
@@ -97,7 +96,6 @@ def test_it_is_a_course_like_any_other(course, settings):
     check_course(course, replace(settings, rounds=3, private=("1.bias",)), RING)
 
 
-@pytest.mark.costly
 def test_models_are_measured_on_their_own_examples_and_better_there():
     data, found = load_dataset(DataSpec(), 1), {}
     for private in ((), ("3.*",)):

@@ -39,7 +39,6 @@ def test_the_mean_learns_nothing():
     assert played("mean").rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rule", RULES)
 def test_a_robust_rule_hardly_notices(rule):
     assert played(rule).rounds[-1].metrics["accuracy"] > unhindered() - 0.08

@@ -69,7 +69,7 @@ def test_on_a_full_graph_every_node_has_the_model_of_a_server():
     assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)
 
 
-@pytest.mark.parametrize("privacy", ["plain", pytest.param("secagg-hood", marks=pytest.mark.costly)])
+@pytest.mark.parametrize("privacy", ["plain", "secagg-hood"])
 def test_by_default_a_full_graph_takes_the_mean_of_the_sites_by_their_rows(privacy):
     expected = 0.0
     for _ in range(3):
@@ -79,7 +79,6 @@ def test_by_default_a_full_graph_takes_the_mean_of_the_sites_by_their_rows(priva
     assert slopes(outcome) == pytest.approx([expected] * 6, abs=1e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -102,19 +101,16 @@ def test_the_weighted_mean_of_all_models_descends_on_the_pooled_rows(name, setti
     assert agreed == pytest.approx([expected] * 6, abs=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["d2", "gradtrack", full("led")])
 def test_every_node_of_an_exact_method_reaches_the_pooled_fit(name):
     assert slopes(trained(name, {"topology.family": "star"}, rounds=50)) == pytest.approx([POOLED] * 6, abs=0.01)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["adpsgd", full("swift"), "epidemic", "gossip-diloco"])
 def test_other_methods_come_near_the_pooled_fit(name):
     assert trained(name, {}).params.item() == pytest.approx(POOLED, abs=0.25)
 
 
-@pytest.mark.costly
 def test_sites_of_one_size_keep_their_weights():
     weighted, plain = (trained("dpsgd", {"course.weights": each}, sizes=[20] * 6) for each in ("auto", "equal"))
     assert slopes(weighted) == slopes(plain)

@@ -47,7 +47,6 @@ def killed(played, seats, since):
     return weather()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("since", [full(0.5), 2.0, full(3.5)])
 @pytest.mark.parametrize("which", sweep(range(6), [0, 2, 4]))
 @pytest.mark.parametrize("course", [PLEXUS, TELEPORTATION], ids=lambda course: course.name)

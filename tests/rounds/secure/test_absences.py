@@ -142,7 +142,6 @@ def test_the_others_go_on_only_with_consent(settings, way, monkeypatch):
     assert bool(course.told(SiteAwaited)) == (way == "leave-out") and not course.told(AggregationLeft)
 
 
-@pytest.mark.costly
 @BOTH
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 def test_a_sick_site_is_named_and_waited_for_beyond_all_limits(settings, fault, monkeypatch):

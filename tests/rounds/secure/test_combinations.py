@@ -133,7 +133,6 @@ def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
         tapped(name, privacy="secagg")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [full({}), {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
 def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     found = compared("ditto", rounds=12, **course)
@@ -144,7 +143,6 @@ def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     assert all(min(abs(int(each.counts["examples"][0])), abs(each.reals["loss"][0])) > 1e9 for each in alone)
 
 
-@pytest.mark.costly(but=["apfl-fixed"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize(
@@ -199,7 +197,6 @@ def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch
         sum_record.SumRecord(path, "third").begin(35)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [full({}), ELECTED], ids=["fixed", "elected"])
 def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 3)
@@ -255,7 +252,6 @@ def test_the_terms_of_a_hierarchy_are_those_of_its_smallest_edge() -> None:
     assert terms.cohort == 3 and {Reveals.UPDATE, Reveals.METRICS} <= barred(Policy(), terms)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     ("course", "topology", "nodes"),

@@ -34,7 +34,6 @@ def told(monkeypatch):
     return lambda kind: [event for event in events if isinstance(event, kind)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("kind", "bits"),
     [("secagg", 0), full("secagg", 16), full("secagg", 8), ("additive", 8), ("threshold", 0), ("slices", 0)],

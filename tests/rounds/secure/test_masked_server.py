@@ -72,7 +72,6 @@ def plain(*absent: int, **settings: object) -> torch.Tensor:
     return replace(fedavg(privacy="plain", **settings), recast=recast, events=[]).play().params[0]
 
 
-@pytest.mark.costly(but=["settings0-secagg"])
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 @pytest.mark.parametrize("settings", [{}, {"weights": "equal"}, {"fraction": 0.7, "over_selection": 0.3}])
 def test_it_is_federated_averaging_but_for_rounding(privacy: str, settings: dict[str, object]) -> None:
@@ -96,7 +95,6 @@ def test_who_is_lost_in_any_stage_is_named_and_the_sum_is_that_of_the_others(sta
     assert not played.told(AggregationFailed)
 
 
-@pytest.mark.costly(but=["enlist"])
 @pytest.mark.parametrize("stage", ["enlist", full("share"), "mask", full("confirm"), "reveal"])
 def test_a_simulation_gives_up_a_round_of_too_few_at_last_and_the_course_goes_on(stage: str) -> None:
     """Five of six would do, and so would three of three. In the next round there is an update again."""
@@ -169,7 +167,6 @@ def test_nothing_that_leaves_a_client_tells_of_it() -> None:
     assert sizes[0] == sizes[1]
 
 
-@pytest.mark.costly
 def test_two_hundred_clients() -> None:
     """With neighbours by the rule: 30 for each."""
     spec = SecAggSpec(most_examples=4, bits=20, dropouts=0.05)

@@ -59,7 +59,6 @@ def recast(played: Played, kind: type[SummingMixer], *seats: int) -> Played:
     return replace(played, recast=other, events=[])
 
 
-@pytest.mark.costly(but=["topology0-settings0"])
 @pytest.mark.parametrize(
     ("topology", "settings"),
     [
@@ -123,7 +122,6 @@ def missed(played: Played) -> set[int]:
     return failed
 
 
-@pytest.mark.costly
 def test_who_is_lost_in_the_middle_costs_its_neighbours_one_sum() -> None:
     played = recast(summed(), Gone, LOST).play()
     assert missed(played) == set(TORUS.neighbors(LOST))
@@ -179,7 +177,6 @@ def test_the_others_go_on_after_a_window_without_sums_and_so_does_a_node_that_re
     assert ended.idle == 6 and "no sum" in ended.reason
 
 
-@pytest.mark.costly(but=["topology0-spec0"])
 @pytest.mark.parametrize(
     ("topology", "spec"),
     [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), (TORUS, FINE)],
@@ -292,7 +289,6 @@ def test_who_comes_late_is_told_the_round_and_no_model() -> None:
     assert torch.equal(mixer._public(), mixer._learner.model.initial)
 
 
-@pytest.mark.costly
 def test_who_was_cut_off_goes_on_where_its_neighbours_are_and_links_that_break_stall_nobody() -> None:
     slow = {"devices": DeviceSpec(examples_per_second=24), "network": NetworkSpec(loss_every_seconds=60.0)}
     played = replace(summed(rounds=40), **slow)

@@ -67,7 +67,6 @@ def assert_sound(state):
         assert state[name][DEAD].numpy().tobytes() == first[name][DEAD].numpy().tobytes()
 
 
-@pytest.mark.costly(but=["server"])
 @pytest.mark.parametrize(
     "course",
     [

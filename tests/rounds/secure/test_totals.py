@@ -70,7 +70,6 @@ def totals(monkeypatch):
     return found
 
 
-@pytest.mark.costly(but=["3-24-secagg"])
 @pytest.mark.parametrize(
     ("members", "bits", "privacy"),
     [(3, 24, "secagg"), (5, 24, "secagg"), (3, 8, "secagg"), (5, 11, "additive"), (3, 24, "threshold")],

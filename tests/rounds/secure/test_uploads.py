@@ -99,7 +99,6 @@ def sizes(played):
     return [each.participants for each in played.told(RoundEnded, 0)]
 
 
-@pytest.mark.costly(but=["default"])
 @pytest.mark.parametrize(
     "settings",
     [{}, {"server_trains": True}, {"privacy": "secagg"}, {"secagg": SecAggSpec(bits=16)}],
@@ -111,7 +110,6 @@ def test_the_model_is_the_same_to_the_bit(settings):
     assert model_of(played) == whole(rounds=2, **settings)
 
 
-@pytest.mark.costly(but=["4"])
 @pytest.mark.parametrize("sites", [3, 4, 12])
 def test_the_pieces_under_way_do_not_grow_with_the_sites_even_if_each_withholds_its_first(sites):
     async def withhold(seat, round, request, piece, peer):
@@ -159,13 +157,11 @@ def assert_left_out(played, *seats, **settings):
         assert set(seeds.mask) == lost and lost.isdisjoint(seeds.own)
 
 
-@pytest.mark.costly(but=["forge"])
 @pytest.mark.parametrize("fault", [fail, hang, forge, lengthen])
 def test_a_fault_in_the_middle_of_an_upload_leaves_out_only_that_site(fault):
     assert_left_out(play(in_the_middle(fault)), VICTIM)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{"deadline_seconds": 20}, {"server_trains": True}], ids=["deadline", "own"])
 def test_the_others_have_time_to_send_again_after_a_site_has_hung(settings):
     assert_left_out(play(in_the_middle(hang), **settings), VICTIM, **settings)
@@ -207,7 +203,6 @@ def test_an_upload_goes_on_where_its_link_broke():
     assert size < played.given[VICTIM] <= size + 2 * pieces._WINDOW * COLUMNS < 2 * size
 
 
-@pytest.mark.costly
 def test_a_site_whose_line_has_become_slow_gets_the_time_that_it_needs():
     async def slow(seat, round, request, piece, peer):
         await asyncio.sleep(150 if seat == VICTIM and round >= 3 else 0)

@@ -37,7 +37,6 @@ def updates(found: Played) -> list[int]:
     return [event.participants for event in found.told(RoundEnded, 0)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seconds", [(50, 55, 60, 70), (5, 35, 40, 45), (5, 6, 7, 40), (40, 42, 44)])
 def test_an_outage_changes_no_bit_of_the_model(seconds):
     found = played(dict(enumerate(seconds, 1)))
@@ -59,7 +58,6 @@ def test_one_lost_client_is_no_outage():
     assert not found.told(RoundRepeated)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("more", [{}, {"rejoin_seconds": 2.0}, {"deadline_seconds": 20.0}, {"coordinator": "elect"}])
 def test_min_clients_holds_in_every_round(more):
     assert updates(played({1: 500, 2: None}, min_clients=3, **more))[1:] == [3] * 5
@@ -72,7 +70,6 @@ def test_min_clients_waits_only_for_clients_that_can_return(more):
     assert found.told(MinimumLowered) == [MinimumLowered(4, 2)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("away", [{1: 500}, {2: None}], ids=["one that trains", "the unseen one"])
 @pytest.mark.parametrize("least", [3, 4])
 def test_clients_that_never_train_do_not_count_for_min_clients(away, least):

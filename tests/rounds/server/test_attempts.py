@@ -46,7 +46,6 @@ def sizes(run):
     return [event.participants for event in run.told(RoundEnded)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("seat", "nan"), [(2, False), full(0, False), (2, True)])
 def test_three_peers_wait_for_a_sick_one_and_all_name_it(monkeypatch, seat, nan):
     undisturbed = peers(n=3, privacy=MASKED).run()
@@ -109,7 +108,6 @@ def test_a_peer_that_is_lost_before_it_confirms_spends_no_model_and_raises_no_al
     assert not run.told(ModelShifted) and not run.told(AggregationLeft)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("privacy", "compress"), [(MASKED, {}), ("plain", {}), ("plain", {"up": {"bits": 4}})])
 def test_an_update_with_nan_is_not_charged_to_the_leader(monkeypatch, privacy, compress):
     strikes = []

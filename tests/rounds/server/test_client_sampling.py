@@ -167,7 +167,6 @@ def test_who_is_late_is_slow_and_who_fails_at_once_is_not_fast():
     assert 1 not in seen and len(seen) == 5 > len(late) > 0
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["responsiveness", "oort"])
 def test_courses_learn_who_is_slow_and_take_less_time(name):

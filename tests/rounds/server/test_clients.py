@@ -78,13 +78,11 @@ def unhindered():
 FAR = {"knowledge": "all", "strength": 10.0}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 def test_the_mean_learns_nothing_where_two_attack(attack, how):
     assert played("mean", attack, how=how).rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 @pytest.mark.parametrize("rule", COORDINATED)
@@ -92,7 +90,6 @@ def test_a_robust_rule_hardly_notices(rule, attack, how):
     assert played(rule, attack, how=how).rounds[-1].metrics["accuracy"] > unhindered() - 0.05
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "more"),
     [
@@ -110,7 +107,6 @@ def test_other_coordinators_withstand_attackers_as_well(course, more):
 IN_GROUPS = {"privacy": "secagg", "secagg": {"most_examples": 200, "clip": 1.0}}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_groups_that_add_up_in_secret_withstand_attackers(rule):
     """Nobody sees an update, and yet the two who attack can spoil but two of six sums."""
@@ -131,7 +127,6 @@ def test_groups_must_be_large_enough_to_hide_in():
         played("median", settings=settings)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("rule", "clients"), [("median", 3), ("krum", 5), ("bulyan", 7)])
 def test_who_sends_nonsense_is_one_less_to_withstand(rule, clients):
     """With just as many clients as the rule needs, of which one gives none that can be used."""
@@ -139,7 +134,6 @@ def test_who_sends_nonsense_is_one_less_to_withstand(rule, clients):
     assert played(rule, "nan", byzantine=1, **how).rounds[-1].metrics["accuracy"] > 0.7
 
 
-@pytest.mark.costly
 def test_edges_may_have_more_examples_than_one_client():
     settings = {"most_examples": 400}  # each has 160
     tree = {"n": 13, "parameters": {"edges": 3}}
@@ -179,7 +173,6 @@ def test_groups_that_all_fail_are_a_round_without_an_update():
         played("median", "", settings=settings)
 
 
-@pytest.mark.costly
 def test_a_round_with_too_few_updates_has_none():
     events = []
     settings = {"deadline_seconds": 1.0, "rejoin_seconds": 0.0, "exclude_after": 0}

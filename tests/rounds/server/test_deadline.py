@@ -47,7 +47,6 @@ def test_the_rule() -> None:
         assert found.seconds == then
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, {"server_trains": True, "min_clients": 4}, {"name": "scaffold"}])
 def test_a_short_start_is_doubled_and_costs_no_update(settings) -> None:
     events = []
@@ -115,7 +114,6 @@ def good_deadline() -> float:
     return max(waits)
 
 
-@pytest.mark.costly
 def test_phones_end_within_a_factor_of_two_of_a_good_deadline() -> None:
     good = good_deadline()
     for factor in (0.01, 100):

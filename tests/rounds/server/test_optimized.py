@@ -45,7 +45,6 @@ def by_hand(setup, name):
     return models
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "more"),
     [
@@ -66,7 +65,6 @@ def test_fedswa_averages_the_optimized_models():
     torch.testing.assert_close(simulate(setup).params, torch.stack(kept).mean(0), atol=1e-5, rtol=0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["fedem", "pfedme", "fednova", "fedasync"])
 def test_plain_sgd_scales_the_step_once(name):
     half = setup_of(name, rounds=1, server_optimizer="sgd", server_lr=0.5, server_momentum=0.0)
@@ -74,7 +72,6 @@ def test_plain_sgd_scales_the_step_once(name):
     torch.testing.assert_close(simulate(half).params, (half.model.initial + whole) / 2)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["scaffold", "fedbuff", "feddyn"])
 def test_adam_alone_learns(name):
     assert p2pfl.simulate({"course": {"name": name, "server_optimizer": "adam"}}).rounds[-1].metrics["accuracy"] > 0.85

@@ -105,7 +105,6 @@ class Open:
         pass
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, {"name": "fedbuff", "rounds": 16}])
 async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     run = Open(tmp_path, config(least=3, n=3, **settings))
@@ -123,7 +122,6 @@ async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     assert [run.nodes[name].seat for name in "bcd"] == [2, 3, 4]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
 async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privacy):
     run = Open(tmp_path, config(least=4, privacy=privacy, rounds=8))
@@ -141,7 +139,6 @@ async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privac
     assert len(run.told(AggregationFailed)) <= 1
 
 
-@pytest.mark.costly
 async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     run = Open(tmp_path, config(least=4, privacy="secagg", rounds=6, exclude_after=0))
     await run.start("hub", "a", "b")
@@ -179,7 +176,6 @@ async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     assert (run.updates[-8:], len(run.told(UpdateMissing))) == ([2] * 8, 1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(WITH_SERVER, ["fedavg", "scaffold", "ditto", "fedmd", "fedbn", "fedopt"]))
 def test_without_changes_the_model_is_that_of_the_closed_course(name):
     tables = {"course": {"name": name, "rounds": 2}, "data": {"subsample": 0.1}}

@@ -99,7 +99,6 @@ def test_courses_that_cannot_have_it_refuse_it(course: dict[str, Any]) -> None:
         prepared(**course)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_a_secure_sum_of_three_sites_gives_the_plain_model(privacy: str) -> None:
     setup = prepared(privacy=privacy, rounds=2, secagg={"bits": 24, "most_examples": 144})
@@ -146,7 +145,6 @@ def played(settings: FedAvgSettings, n: int, policy: Policy, *, clients_know: bo
     return course.play()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
 @pytest.mark.usefixtures("few_retries")
 def test_a_client_does_not_count_the_hub_in_a_session(privacy: str) -> None:

@@ -30,7 +30,6 @@ def assert_ends_at(planes, outcome, seats, **weights):
     assert not planes.told(StateDiffers)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", sweep(CASES, [*USUAL, ("scaffold with feedback", "fixed, masked")]), ids=", ".join)
 def test_the_dead_are_forgotten(tmp_path, case):
     planes = Planes(tmp_path)
@@ -39,7 +38,6 @@ def test_the_dead_are_forgotten(tmp_path, case):
     assert [each.seats for each in planes.told(ClientsForgotten)] == [(3,)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", sweep(CASES, [("scaffold", "fixed"), ("ef21", "fixed")]), ids=", ".join)
 def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     planes = Planes(tmp_path)
@@ -48,7 +46,6 @@ def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     assert_ends_at(planes, outcome, range(5))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("place", sweep(["elected", "elected, masked"], ["elected"]))
 def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1)
@@ -56,7 +53,6 @@ def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypat
     assert_ends_at(planes, planes.run(COURSE | SCAFFOLD | PLACES[place], {0: [6.5]}), [1, 2, 3, 4])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 def test_cohorts_forget_the_dead(tmp_path, weights):
     planes = Planes(tmp_path)
@@ -64,7 +60,6 @@ def test_cohorts_forget_the_dead(tmp_path, weights):
     assert_ends_at(planes, planes.run(course, {3: [9.5]}), [0, 1, 2, 4], equal=weights == "equal")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "scaffold with feedback"], ["scaffold"]))
 def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
     planes = Planes(tmp_path, rows=[30] * 5)  # so that chance decides who is late

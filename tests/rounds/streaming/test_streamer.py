@@ -80,7 +80,6 @@ def test_it_computes_the_formulas_of_the_manual():
     assert torch.allclose(played(**changes)[0].params, common + 1.2 * sent.mean(0), atol=1e-5)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", [full("full"), "ring", full("chain"), full("random-matching")])
 def test_each_change_reaches_each_node_once_and_nobody_waits(family, calls):
     outcome, events = played(topology={"family": family, "n": 6})
@@ -91,7 +90,6 @@ def test_each_change_reaches_each_node_once_and_nobody_waits(family, calls):
     assert not [event for _, _, event in events if isinstance(event, Trouble)]
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("28-48-8-True")
 @pytest.mark.parametrize(("history", "whole"), [(32, False), (8, True)])
 @pytest.mark.parametrize(("since", "until"), [(5, 22), (28, 48)])
@@ -101,34 +99,29 @@ def test_a_node_that_returns_needs_a_model_only_after_a_long_absence(history, wh
     assert not [at for at in starts(events, 3) if since + 1 < at < until]
 
 
-@pytest.mark.costly
 def test_a_node_that_went_on_alone_takes_the_model_of_the_others(calls, tmp_path):
     outcome, events = played(course={"history": 8, "rejoin_seconds": 2}, availability=absent(tmp_path, 5, 22))
     assert [seat for _, seat, event in events if isinstance(event, WentOnAlone)] == [3]
     assert calls["_adopt"] and outcome.rounds[-1].metrics["accuracy"] > 0.85
 
 
-@pytest.mark.costly
 def test_slow_nodes_skip_rounds_and_still_send_each_fragment():
     _, events = played(devices={"measured": [64, 32]}, topology={"n": 6})
     counts = Counter((seat, event.round % 2) for _, seat, event in events if isinstance(event, RoundStarted))
     assert len(counts) == 12 and 9 <= min(counts.values()) <= 11 and max(counts.values()) == 20
 
 
-@pytest.mark.costly
 def test_training_waits_for_links_that_are_too_slow(calls):
     outcome, _ = played(network={"uplink_mbps": 0.004})
     assert outcome.virtual_seconds > 60 and not calls["_adopt"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", [full("full"), "ring"])
 def test_links_that_break_lose_nothing(family):
     outcome, _ = played(network={"loss_every_seconds": 10}, topology={"family": family})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.85
 
 
-@pytest.mark.costly
 def test_running_statistics_and_entropy_coding():
     up = {"values": "codebook", "bits": 3, "entropy": "zlib"}
     outcome, _ = played(model={"name": "tests.rounds.kit:Normalised"}, course={"fragments": 3}, compress={"up": up})
@@ -141,20 +134,17 @@ def test_a_training_that_diverges_is_not_sent():
         played(train={"lr": 1e30}, course={"rounds": 2})
 
 
-@pytest.mark.costly
 def test_nodes_agree_after_a_pause_and_without_a_killed_one():
     assert len(set(in_memory(course(course={"rounds": 8}), pause=3))) == 1
     assert len(set(simulated(course(), lost=3)[:3])) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [full("--seeds=8"), "--seed=92"])  # 92: a node restarts when the others have finished
 def test_it_ends_under_random_faults(seeds, tmp_path):
     (tmp_path / "c.toml").write_text(course_text(course(course={"history": 8}).config))
     assert main(["fuzz", str(tmp_path / "c.toml"), "--topologies", "full:4", seeds]) == 0
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_four_processes_end_with_one_model_though_one_is_killed_and_restarted(tmp_path):
     hashes = await on_hosts(course(course={"rounds": 150, "rejoin_seconds": 120}), tmp_path, again=2)

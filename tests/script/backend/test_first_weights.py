@@ -110,7 +110,6 @@ def seeded(index):
     return model
 
 
-@pytest.mark.costly(but=["as_parameter-peers", "as_buffer-peers", "in_a_layer-star"])
 @in_both
 @pytest.mark.parametrize("build", [as_parameter, as_buffer, in_a_layer, in_a_pytree])
 def test_a_sites_rows_stop_it_before_they_leave(build, place, wire):
@@ -120,7 +119,6 @@ def test_a_sites_rows_stop_it_before_they_leave(build, place, wire):
     assert not any(is_on(wire, rows(index)) for index in range(3))
 
 
-@pytest.mark.costly
 @in_both
 def test_the_word_sends_one_sites_weights(place, wire):
     run = Run(as_parameter)(place, accept=["other_first_weights"])
@@ -151,7 +149,6 @@ def test_an_unseeded_model_begins_with_a_fresh_draw_that_a_simulation_repeats(wi
     assert not Run(unseeded)("peers", seed=1).first[0]["conv.weight"].equal(first["conv.weight"])
 
 
-@pytest.mark.costly(but=["peers"])
 @in_both
 def test_a_seeded_model_begins_with_one_sites_weights_after_one_test(place, wire, monkeypatch):
     tests = []
@@ -162,7 +159,6 @@ def test_a_seeded_model_begins_with_one_sites_weights_after_one_test(place, wire
     assert len(tests) == 3
 
 
-@pytest.mark.costly(but=["peers"])
 @in_both
 def test_a_new_layer_does_not_replace_the_trained_ones_of_other_sites(place, wire):
     def build(index):
@@ -175,7 +171,6 @@ def test_a_new_layer_does_not_replace_the_trained_ones_of_other_sites(place, wir
         Run(build)(place)
 
 
-@pytest.mark.costly(but=["another-as_parameter"])
 @pytest.mark.parametrize("build", [as_parameter, as_buffer, in_a_pytree])
 @pytest.mark.parametrize("name", ["the asker's", "another"])
 def test_a_server_gains_nothing_by_putting_a_sites_question_to_that_site(name, build, wire, monkeypatch):
@@ -195,7 +190,6 @@ def test_a_server_gains_nothing_by_putting_a_sites_question_to_that_site(name, b
     assert not any(is_on(wire, each) for each in run.own[0].values() if each.numel() > 3)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("lie", ["the run has begun", "the second site is the first"])
 def test_a_server_gets_no_weights_that_were_not_compared(lie, wire, monkeypatch):
     fetch = first_model.fetch_layout
@@ -234,7 +228,6 @@ async def test_a_peer_that_is_alone_waits_for_a_second_one(is_linked):
     assert await hosts.outcomes() == [7.0] * 3
 
 
-@pytest.mark.costly
 def test_the_sites_of_a_hierarchy_compare_their_weights(wire):
     def run(build):
         found = Run(build)

@@ -83,7 +83,6 @@ def test_a_users_own_initialiser_is_not_run_since_it_may_read_data():
     assert not fresh_draws(layer, random_ones(layer), 0)
 
 
-@pytest.mark.costly
 def test_hugging_faces_models_heads_and_adapters_are_drawn_anew(tmp_path):
     transformers = pytest.importorskip("transformers")
     peft = pytest.importorskip("peft")

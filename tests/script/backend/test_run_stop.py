@@ -77,9 +77,9 @@ def exported(member, to):
     ("word", "wrong_round", "count"),
     [
         ("large_update", 0, 1),
-        pytest.param("large_update", 0, 3, marks=pytest.mark.costly),
-        pytest.param("mixed_masks", 7, 8, marks=pytest.mark.costly),
-        pytest.param("mixed_masks", 7, 10, marks=pytest.mark.costly),
+        ("large_update", 0, 3),
+        ("mixed_masks", 7, 8),
+        ("mixed_masks", 7, 10),
     ],
 )
 async def test_all_sites_stop_and_keep_the_model_before_until_they_accept(
@@ -102,7 +102,6 @@ async def test_all_sites_stop_and_keep_the_model_before_until_they_accept(
         assert last["w"][1] > 1000 or 0 < last["mask"][0] < 1, "the run has gone on from that mean"
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("count", [2, 4])
 async def test_an_export_has_the_model_before_and_says_why(topology, count, tmp_path, capsys):
@@ -114,7 +113,6 @@ async def test_an_export_has_the_model_before_and_says_why(topology, count, tmp_
         assert "stopped with mixed_masks" in capsys.readouterr().err
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("word", "wrong_round", "count"),
     [
@@ -141,7 +139,6 @@ async def test_a_loop_with_overlap_stops_too(word, wrong_round, count, tmp_path,
     assert ends == [stored_values(tmp_path)[0]] * SITES
 
 
-@pytest.mark.costly
 async def test_a_mean_that_has_arrived_beside_a_training_is_checked_before_a_break(tmp_path):
     async def program(group):
         model = {"w": np.ones(100, np.float32), "mask": np.ones(8, np.float32)}
@@ -172,7 +169,6 @@ def simulated_stops(program, settings, folder):
     return p2pfl.simulate(site, settings={"nodes": SITES, **settings}, folder=folder).results
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("word", "wrong_round", "count", "edge_rounds"),
     [
@@ -194,7 +190,6 @@ def test_a_hierarchy_stops_below_all_edges_and_keeps_the_roots_last_model(
         assert model["mask"] == pytest.approx(1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("count", [2, 4])
 @pytest.mark.parametrize(("topology", "algorithm"), [("star", "diloco"), ("ring", "gossip-diloco")])
 def test_a_negative_variance_stops_a_course(topology, algorithm, count, tmp_path):
@@ -216,7 +211,7 @@ def test_a_negative_variance_stops_a_course(topology, algorithm, count, tmp_path
 
 
 @pytest.mark.parametrize("topology", ["star", "ring"])
-@pytest.mark.parametrize("leaves_by_break", [False, pytest.param(True, marks=pytest.mark.costly)])
+@pytest.mark.parametrize("leaves_by_break", [False, True])
 async def test_no_site_ends_before_a_slow_one_has_checked_the_last_mean(
     topology, leaves_by_break, tmp_path, monkeypatch
 ):
@@ -233,9 +228,7 @@ async def test_no_site_ends_before_a_slow_one_has_checked_the_last_mean(
     assert [getattr(each, "rules", each) for each in ends] == [("large_update",)] * SITES
 
 
-@pytest.mark.parametrize(
-    "topology", ["peers", *(pytest.param(each, marks=pytest.mark.costly) for each in ("star", "ring"))]
-)
+@pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 async def test_a_site_that_hears_of_the_stop_after_its_last_call_stops_too(topology, tmp_path):
     async def program(group):
         await script("large_update", 0, 3, leaves_by_break=True)(group)

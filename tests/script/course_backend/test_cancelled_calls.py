@@ -22,10 +22,7 @@ ALL = {0, 1, 2, 3}
 WHOLE = (1111, True)
 
 
-def topologies(*usual):
-    return pytest.mark.parametrize(
-        "topology", [pytest.param(each, marks=[] if each in usual else [pytest.mark.costly]) for each in SETTINGS]
-    )
+everywhere = pytest.mark.parametrize("topology", SETTINGS)
 
 
 def run(topology, program, **options):
@@ -79,13 +76,12 @@ def assert_whole(found, topology):
     assert found == [(dict.fromkeys(range(3), WHOLE), weight)] * 4
 
 
-@topologies("peers", "star")
-@pytest.mark.parametrize("impatient", [ALL, pytest.param({1}, marks=pytest.mark.costly)], ids=["most", "one"])
+@everywhere
+@pytest.mark.parametrize("impatient", [ALL, {1}], ids=["most", "one"])
 def test_the_call_after_a_mean_that_most_have_cancelled_has_all_sites(topology, impatient):
     assert_whole(run(topology, with_deadline_on_mean(impatient, 3, slow={2})), topology)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["star", "ring"])
 @pytest.mark.parametrize("impatient", [{1}, ALL], ids=["one", "all"])
 @pytest.mark.parametrize(("seconds", "in_round"), [(0, 0), (0.07, 2), (0.22, 1), (0.37, 1), (0.47, 2)])
@@ -93,13 +89,11 @@ def test_so_it_has_at_any_wait_of_any_round(topology, impatient, seconds, in_rou
     assert_whole(run(topology, with_deadline_on_mean(impatient, seconds, in_round=in_round)), topology)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 def test_the_next_round_may_follow_a_cancelled_mean_at_once(topology):
     assert_whole(run(topology, with_deadline_on_mean(ALL, 3, slow={2}, pools=False)), topology)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", SETTINGS)
 @pytest.mark.parametrize(
     "wait", [(TrainingChecks, "check_update"), (GroupNoise, "before_mean")], ids=["check", "guard"]
@@ -126,7 +120,7 @@ def test_an_update_that_is_cancelled_before_it_has_left_is_never_sent(topology, 
     assert run(topology, program) == [(dict.fromkeys(range(2), WHOLE), pytest.approx(weight, abs=0.01))] * 4
 
 
-@topologies("star")
+@everywhere
 def test_a_cancelled_call_can_be_made_again(topology):
     async def program(group):
         await group.sum(0)
@@ -141,7 +135,6 @@ def test_a_cancelled_call_can_be_made_again(topology):
     assert run(topology, program) == [WHOLE] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["star", "ring"])
 @pytest.mark.parametrize("impatient", [{3}, ALL], ids=["one", "all"])
 def test_another_call_may_follow_a_cancelled_one(topology, impatient):
@@ -155,7 +148,7 @@ def test_another_call_may_follow_a_cancelled_one(topology, impatient):
     assert run(topology, program, may_be_left_out=True) == [WHOLE] * 4
 
 
-@topologies("ring")
+@everywhere
 def test_a_call_that_all_others_have_cancelled_gives_no_site_its_own_value(topology):
     async def program(group):
         async for round in group.rounds(np.zeros(4, np.float32), 1):
@@ -172,7 +165,6 @@ def test_a_call_that_all_others_have_cancelled_gives_no_site_its_own_value(topol
     assert run(topology, program) == [(None, WHOLE)] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", ["star", "ring"])
 def test_a_call_that_is_cancelled_while_it_awaits_a_cancelled_mean_takes_its_place(topology):
     async def program(group):

@@ -29,7 +29,7 @@ TOPOLOGIES = {  # each with the fewest sites that can lose one
 GOSSIP = ("ring", "torus")
 NEED_CONSENT = ("hierarchy", "torus")  # their masked sums cannot have all sites
 TRAINING_SECONDS = 10
-ON_USERS_NODES = [on_users_nodes(each, pytest.mark.costly) for each in ("star", "ring", "peers")]
+ON_USERS_NODES = [on_users_nodes(each) for each in ("star", "ring", "peers")]
 everywhere = pytest.mark.parametrize("topology", [*sweep(TOPOLOGIES, ["peers", "star", "ring"]), *ON_USERS_NODES])
 either_way = pytest.mark.parametrize("consents", [False, True], ids=["no consent", "consent"])
 
@@ -161,7 +161,7 @@ def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, tm
     assert "has left the secure aggregation" not in caplog.text  # as a site would that is asked to go on without it
 
 
-@only("peers", "star", on_users_nodes("star", pytest.mark.costly))
+@only("peers", "star", on_users_nodes("star"))
 @pytest.mark.parametrize("step", ["training", "call"])
 @pytest.mark.parametrize("fault", ["cut off", "hung"])
 def test_without_consent_the_others_wait_for_a_missing_site(topology, step, fault):
@@ -214,7 +214,6 @@ def test_broken_links_cost_no_call_a_site(topology, consents):
     assert [script.pooled(key) for key in ("before", 0, 1, "after")] == [script.sites] * 4
 
 
-@pytest.mark.costly(but=["no consent-0"])
 @pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
 @either_way
 def test_a_restart_of_the_server_within_a_call_changes_nothing(key, consents, tmp_path):

@@ -47,7 +47,6 @@ def in_ci(values, *chosen):
     return [pytest.param(each, marks=[pytest.mark.full] * (each not in chosen)) for each in values]
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("topology", ["star", "torus"])
 def test_a_function_equals_the_hand_written_loop_without_a_needless_warning(topology, tmp_path, monkeypatch, caplog):
@@ -83,7 +82,6 @@ JOINED = [name for name in CATALOGUE if not why_not_own_code(name, hooks=True)]
 TAKEN = [name for name in JOINED if not (why_not_script({"course": {"name": name}}) or CATALOGUE[name].finds_layers)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", in_ci(TAKEN, "fedbuff", "fedper", "adpsgd", "plexus"))
 def test_every_algorithm_that_takes_a_script_fits_a_line(name):
     outcome = run(fitting, {"course.name": name, "unmasked": True})
@@ -135,7 +133,6 @@ def test_the_cohort_of_a_sampled_round_gets_its_mean_and_pools_among_itself():
 ENDING = [STAR, RING, {"course.name": "pushsum", "unmasked": True}, {"topology.family": "hierarchy", "unmasked": True}]
 
 
-@pytest.mark.costly(but=["finish-star"])
 @pytest.mark.parametrize("topology", ENDING, ids=["star", "ring", "pushsum", "hierarchy"])
 @pytest.mark.parametrize("way", ["finish", "break"])
 def test_an_early_stop_ends_the_run_with_that_model(topology, way, tmp_path, caplog):
@@ -208,7 +205,6 @@ with p2pfl.Group() as group:
 """
 
 
-@pytest.mark.costly(but=["ring"])
 @pytest.mark.parametrize(("topology", "sites"), [(STAR, 4), (RING, 3)], ids=["star", "ring"])
 def test_a_round_that_a_restart_repeats_has_the_contributors_of_its_mean(topology, sites, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -257,7 +253,6 @@ def test_two_sites_work_unmasked(settings):
     assert run(counting, {**settings, "unmasked": True}, 2).results[0][0] == 3
 
 
-@pytest.mark.costly(but=["star"])
 @BOTH
 def test_a_script_makes_two_runs_and_finds_a_finished_one(topology, caplog):
     def function():
@@ -319,7 +314,6 @@ REFUSALS = [
 ]
 
 
-@pytest.mark.costly(but=["counting-settings0---unmasked"])
 @pytest.mark.parametrize(("function", "settings", "said"), REFUSALS)
 def test_what_cannot_take_effect_is_refused(function, settings, said):
     with pytest.raises((ConfigError, InvalidTree, PolicyError), match=said):
@@ -335,7 +329,6 @@ def test_a_seed_repeats_a_masked_run():
     assert len({str(run(fitting, STAR, 3, arguments=[2]).results) for _ in range(2)}) == 1
 
 
-@pytest.mark.costly
 def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
     folders = {str(tmp_path / name): settings for name, settings in {"peers": {}, "star": STAR, "ring": RING}.items()}
     for folder, settings in folders.items():

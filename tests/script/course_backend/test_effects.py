@@ -25,7 +25,7 @@ from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS
 from p2pfl.script.course_backend.run.course import ScriptCourse
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["dfedavgm", "fedbn", "fedprox-stragglers"])]
+pytestmark = pytest.mark.slow
 SITES, ROUNDS, EPOCHS, RATE = 5, 6, 3, 0.07
 
 

@@ -124,14 +124,12 @@ class Stuck:
         await self.hear(request, peer)
 
 
-@pytest.mark.parametrize(
-    "topology", ["star", *(pytest.param(each, marks=pytest.mark.costly) for each in ("peers", "ring"))]
-)
+@pytest.mark.parametrize("topology", ["star", "peers", "ring"])
 @pytest.mark.parametrize(
     ("message", "most"),
     [
-        pytest.param(Hello(0), 32, marks=pytest.mark.costly, id="statements"),
-        pytest.param(Batch(np.zeros(4)), 8, marks=pytest.mark.costly, id="tensors"),
+        pytest.param(Hello(0), 32, id="statements"),
+        pytest.param(Batch(np.zeros(4)), 8, id="tensors"),
         pytest.param(Store(np.zeros(4)), 8, id="requests"),
     ],
 )

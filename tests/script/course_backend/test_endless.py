@@ -51,7 +51,6 @@ class Service:
         await round.average()
 
 
-@pytest.mark.costly(but=["served"])
 @pytest.mark.parametrize(("place", "starts"), [("star", 1), (STAR, 3)], ids=["simulated", "served"])
 def test_finish_ends_it_for_good(place, starts, tmp_path, caplog):
     for _ in range(starts):  # A finished run gives its model at each later start.
@@ -59,14 +58,12 @@ def test_finish_ends_it_for_good(place, starts, tmp_path, caplog):
     assert "WARNING" not in caplog.text
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("who", [["server"], ["1"], ["server", "0", "1", "2"]], ids=" ".join)
 def test_it_resumes_after_kills(who, tmp_path):
     changes = [f"{each},{time},{is_up}" for time, is_up in ((15, 0), (500, 1)) for each in who]
     assert np.allclose(Service(**outage(tmp_path, *changes)).run(), 1 / 3, atol=1e-5)
 
 
-@pytest.mark.costly(but=["all"])
 @pytest.mark.parametrize("leavers", [{1}, {0, 1, 2}], ids=["one", "all"])
 def test_it_waits_for_sites_that_have_left_by_break(leavers, caplog):
     starts = Counter()
@@ -91,7 +88,6 @@ def test_it_waits_for_sites_that_have_left_by_break(leavers, caplog):
     assert "has left the loop" not in caplog.text
 
 
-@pytest.mark.costly
 def test_a_run_with_a_count_says_how_to_go_on_without_one(tmp_path):
     counted = Service()
     counted.count = 10**9
@@ -145,7 +141,6 @@ def fedavg(rounds):
     return model
 
 
-@pytest.mark.costly
 def test_an_unfinished_run_goes_on_without_its_count(tmp_path):
     for count, stop in ((3, 2), (None, 4)):  # The second start passes the count, and the third resumes an endless run.
         with pytest.raises(Interrupted) as stopped:
@@ -158,7 +153,6 @@ def test_an_unfinished_run_goes_on_without_its_count(tmp_path):
         assert np.allclose(model, fedavg(LAST + 1), atol=1e-5)
 
 
-@pytest.mark.costly
 def test_a_run_keeps_its_count_unless_all_sites_drop_it(tmp_path):
     with pytest.raises(Interrupted):
         Descent([3] * 3, 2).run(tmp_path)
@@ -168,7 +162,6 @@ def test_a_run_keeps_its_count_unless_all_sites_drop_it(tmp_path):
         assert np.allclose(model, fedavg(3), atol=1e-5)
 
 
-@pytest.mark.costly
 def test_a_site_that_has_missed_the_change_must_drop_its_count_too(tmp_path):
     folder, earlier = tmp_path / "site-2", tmp_path / "earlier"
     with pytest.raises(Interrupted):

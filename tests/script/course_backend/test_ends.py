@@ -187,7 +187,6 @@ def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):
     assert 700 < folds.ends[2][LATE][2] < 780 and folds.ends[2][0][2] < 780 and max(folds.trainings[LATE]) < 300
 
 
-@pytest.mark.costly(but=["robust"])
 @pytest.mark.parametrize(
     "more", [{}, {"unmasked": True, "course.robust.rule": "self-centered-clipping"}], ids=["masked", "robust"]
 )
@@ -204,7 +203,6 @@ def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_raises(more, tm
     assert folds.ends[1][LATE][1] == SITES
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("leaves_by_break", [False, True])
 def test_the_first_weights_of_a_site_without_a_round_pass_for_no_result(leaves_by_break, tmp_path):
     async def site():

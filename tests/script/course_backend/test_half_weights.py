@@ -59,7 +59,6 @@ def test_half_weights_keep_their_progress(kind):
     assert run(function, PLAIN_STAR).results == [1 + 8 * step / 4] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("dtype", [torch.bfloat16, full(torch.float16)])
 def test_a_masked_total_of_half_weights_does_not_show_each_sites_change(dtype):
     """Without noise, the weighted total of three sites' moves tells them all. With it, the mean stays right."""

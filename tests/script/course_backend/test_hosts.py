@@ -46,7 +46,6 @@ def hosts(tmp_path, monkeypatch):
     return [f"127.0.0.1:{free_port()}" for _ in range(2)]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded
@@ -150,7 +149,6 @@ def test_what_has_left_a_site_includes_the_calls_before_its_loop_and_before_a_re
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_a_site_of_a_ring_without_a_port_leaves_the_others_their_places(hosts, monkeypatch):
     listed = [*hosts[:2], f"127.0.0.1:{free_port()}"]

@@ -114,7 +114,7 @@ def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("masked", [True, pytest.param(False, marks=pytest.mark.costly)], ids=["masked", "plain"])
+@pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 async def test_a_site_joins_another_retires_and_nobody_waits_or_warns(masked, tmp_path, caplog):
     async with Star(tmp_path, 3, masked=masked).running() as star:
         assert await star.go_on(1) == {0, 1, 2}
@@ -130,7 +130,6 @@ async def test_a_site_joins_another_retires_and_nobody_waits_or_warns(masked, tm
         assert not star.waits() and not warnings_in(caplog)
 
 
-@pytest.mark.costly
 @either_way
 @pytest.mark.parametrize("moment", [0, 0.07, 0.14, 0.28, 0.42, 2])
 async def test_that_holds_at_any_moment_of_a_round(masked, moment, tmp_path, caplog):
@@ -152,7 +151,6 @@ async def test_that_holds_at_any_moment_of_a_round(masked, moment, tmp_path, cap
         assert not star.waits() and not warnings_in(caplog)
 
 
-@pytest.mark.costly
 @either_way
 async def test_a_loop_with_a_count_ends_for_a_newcomer_and_does_not_wait_for_a_retired_site(masked, tmp_path, caplog):
     async with Star(tmp_path, 3, count=6, masked=masked).running() as star:
@@ -167,7 +165,6 @@ async def test_a_loop_with_a_count_ends_for_a_newcomer_and_does_not_wait_for_a_r
         assert all("not every site was counted" in each or "lacks" in each for each in warnings_in(caplog))
 
 
-@pytest.mark.costly
 @either_way
 async def test_restarts_keep_the_newcomer_and_do_not_wait_for_a_retired_site(masked, tmp_path):
     async with Star(tmp_path, 3, masked=masked).running() as star:
@@ -189,7 +186,6 @@ async def test_restarts_keep_the_newcomer_and_do_not_wait_for_a_retired_site(mas
         assert max(star.waits(), default=0) < 20
 
 
-@pytest.mark.costly
 async def test_sites_that_all_stop_wait_for_each_other_when_they_return(tmp_path):
     async with Star(tmp_path, 3, masked=False).running() as star:
         await star.go_on(1)
@@ -201,7 +197,6 @@ async def test_sites_that_all_stop_wait_for_each_other_when_they_return(tmp_path
         assert all(sites == {0, 1, 2} for _, sites in star.means.values())
 
 
-@pytest.mark.costly
 async def test_a_newcomer_that_enters_a_round_does_not_outrun_a_slow_site(tmp_path):
     class Uneven(Star):
         async def _pool(self, group, index):
@@ -214,7 +209,6 @@ async def test_a_newcomer_that_enters_a_round_does_not_outrun_a_slow_site(tmp_pa
 
 
 @pytest.mark.parametrize("seconds", [2, 4.2], ids=["training", "call"])
-@pytest.mark.costly
 async def test_a_newcomer_ends_the_wait_of_too_few_sites(seconds, tmp_path):
     async with Star(tmp_path, 3).running() as star:
         await star.go_on(1)
@@ -240,7 +234,6 @@ async def test_a_newcomer_gets_the_models_and_adds_once_it_consents(tmp_path, ca
         assert "adds nothing" in warning and not star.waits()
 
 
-@pytest.mark.costly
 @either_way
 async def test_a_crash_costs_one_wait(masked, tmp_path):
     async with Star(tmp_path, 4, masked=masked).running() as star:

@@ -19,7 +19,7 @@ from tests.script.course_backend.users_nodes import OnUsersNodes, host_index
 from tests.script.simulation.test_scripts import outage
 from tests.sweeps import sweep
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["star-False-training"])]
+pytestmark = pytest.mark.slow
 ALL = {0, 1, 2, 3}
 AT_ONCE_SECONDS = 8  # the command, the leader and the sites each look once, and then a sum is made
 COLUMNS = [("peers", False), ("peers", True), ("star", False), ("star", True), ("plain-star", False), ("ring", False)]

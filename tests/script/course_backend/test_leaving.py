@@ -47,7 +47,6 @@ def held_now():
 
 
 @sockets
-@pytest.mark.costly
 @everywhere
 @pytest.mark.parametrize("kind", ["own", "mounted"])
 async def test_thirty_openings_leak_nothing(topology, kind):
@@ -127,7 +126,7 @@ async def cancelled_at(topology, victim, step, cancellations):
 @pytest.mark.parametrize(("topology", "victim"), [("peers", 1), ("ring", 0), ("star", 1), ("star", SERVER)])
 @pytest.mark.parametrize(
     ("stride", "cancellations"),
-    [(7, 2), *(pytest.param(1, count, marks=pytest.mark.costly) for count in (1, 2, 1000))],
+    [(7, 2), *((1, count) for count in (1, 2, 1000))],
 )
 async def test_a_cancellation_at_any_wait_leaves_nothing(topology, victim, stride, cancellations):
     for step in itertools.count(step=stride):

@@ -29,7 +29,6 @@ def warnings_of_means(tmp_path, trace):
     return [[event.missing for event in logs[index].of(ResultIncomplete)] for index in (0, 1, 3)]
 
 
-@pytest.mark.costly
 def test_the_neighbours_of_a_lost_site_are_told_once_for_each_absence(tmp_path):
     twice = [("site-2",)] * 2
     assert warnings_of_means(tmp_path, "2,35,0\n2,75,1\n2,135,0\n2,175,1") == [[], twice, twice]

@@ -62,7 +62,6 @@ def large_buffers(size):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize(("family", "most"), [("star", 3), ("ring", 4)])
 def test_a_site_holds_few_copies_while_it_trains(family, most, tmp_path):
     """Its own, the received one and the first one, which a large model has on disk. In gossip also its last update."""

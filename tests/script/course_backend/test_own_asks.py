@@ -76,7 +76,6 @@ def with_train(**changes):
     return fitting(lambda learner: {"train": replace(learner.train, **changes)})
 
 
-@pytest.mark.costly(but=["proximal"])
 @pytest.mark.parametrize("setting", ["proximal", "momentum"])
 def test_a_proximal_term_and_a_momentum_are_applied_and_the_optimizer_is_left_as_it_was(simulate, setting):
     weight, own_momentum = simulate(with_train(**{setting: 0.8}))
@@ -91,7 +90,6 @@ def test_the_steps_and_the_rate_are_those_of_the_script(simulate):
     assert (steps, rate) == (STEPS, pytest.approx(0.05))
 
 
-@pytest.mark.costly
 def test_an_algorithm_that_reads_nothing_takes_any_optimizer_and_any_model(simulate):
     assert simulate(fitting(), torch.optim.Adam)[0] == pytest.approx(6e-3, rel=1e-2)
     assert simulate(fitting(), script=with_arrays) == 2
@@ -140,7 +138,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.costly(but=["loss", "second-pass"])
 @pytest.mark.parametrize("case", REFUSED)
 def test_what_a_script_cannot_do_or_has_not_told_is_refused(simulate, case):
     train, optimizer_of, said = REFUSED[case]
@@ -148,14 +145,12 @@ def test_what_a_script_cannot_do_or_has_not_told_is_refused(simulate, case):
         simulate(train, optimizer_of)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("train", [with_train(proximal=1.0), reading(lambda learner, found: found.steps)])
 def test_hooks_need_a_module(simulate, train):
     with pytest.raises(ConfigError, match="needs a torch module"):
         simulate(train, script=with_arrays)
 
 
-@pytest.mark.costly
 def test_a_personal_training_at_the_end_is_refused(simulate):
     async def personal(self, learner, served):
         return (await learner.fit(served, 0)).params
@@ -164,7 +159,6 @@ def test_a_personal_training_at_the_end_is_refused(simulate):
         simulate(personal=personal)
 
 
-@pytest.mark.costly
 def test_dfedavgm_starts_the_momentum_of_a_kept_optimizer_anew_in_each_round():
     settings = {"course.name": "dfedavgm", "topology.family": "full", "unmasked": True}
     [(weight, _), *_] = p2pfl.simulate(descending, nodes=3, arguments=[sgd(momentum=0.9)], settings=settings).results
@@ -183,7 +177,6 @@ def test_check_refuses_a_second_model_for_a_script(tmp_path, capsys):
     assert "second model" in capsys.readouterr().err
 
 
-@pytest.mark.costly
 def test_a_run_with_a_second_model_that_has_begun_resumes_after_a_restart(tmp_path, monkeypatch):
     def script():
         model = nn.ParameterList([torch.zeros(1)])
@@ -204,7 +197,6 @@ def test_a_run_with_a_second_model_that_has_begun_resumes_after_a_restart(tmp_pa
     assert outcome.results == sorted(set(outcome.results))  # the personal models
 
 
-@pytest.mark.costly
 def test_the_server_cannot_make_a_site_send_its_normalisation_layers():
     def script():
         with p2pfl.Group() as group:

@@ -30,7 +30,6 @@ class Weights(Message, reveals=Reveals.UPDATE):
     values: list[float]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 async def test_the_role_of_the_manual_runs_in_a_simulation_and_on_hosts(

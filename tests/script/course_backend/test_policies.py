@@ -194,10 +194,6 @@ async def as_job(home, policy):
         assert any(rule in str(error) for rule in policy)
 
 
-@pytest.mark.costly(
-    but=[f"{each}-{kind}-unequal_sums among tiny weights" for each in ("star", "gossip") for kind in KINDS]
-    + ["job-update-noise", "users-star-update-min_cohort"]
-)
 @pytest.mark.parametrize("rule", BREACHES)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", PLACES)
@@ -208,13 +204,11 @@ def test_no_value_leaves_against_a_rule(topology, kind, rule, monkeypatch):
         assert isinstance(tap.error, PolicyError) and tap.error.rules == ("unequal_sums",)
 
 
-@pytest.mark.costly
 def test_in_gossip_a_giant_is_refused_before_its_change_enters_its_own_model(monkeypatch):
     tap = tapped("gossip", "update", BREACHES["unequal_sums with a giant"], monkeypatch)
     assert tap.asks_for_a_neighbourhood and tap.guarded_id not in tap.asks_for_a_neighbourhood
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", ["star", "gossip"])
 def test_without_a_policy_a_giant_stops(topology, kind, monkeypatch):
@@ -223,7 +217,6 @@ def test_without_a_policy_a_giant_stops(topology, kind, monkeypatch):
 
 
 @pytest.mark.pairings
-@pytest.mark.costly
 @pytest.mark.parametrize("rule", ["min_cohort among weights of 0", "unequal_sums among tiny weights", "min_rows"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", PLACES)
@@ -231,7 +224,6 @@ def test_the_same_value_leaves_without_the_rule(topology, kind, rule, monkeypatc
     assert tapped(topology, kind, BREACHES[rule]._replace(policy={}), monkeypatch).has_left
 
 
-@pytest.mark.costly(but=["gossip-update"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", PLACES)
 def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monkeypatch):
@@ -240,7 +232,6 @@ def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monke
     assert bool(tap.sums_with_guarded) == ((topology, kind) == ("gossip", "update"))  # for those that have not trained
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", PLACES)
 def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypatch):
@@ -272,7 +263,6 @@ def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(monk
     assert dropped and not tap.has_left
 
 
-@pytest.mark.costly
 def test_the_root_of_a_hierarchy_is_no_member_of_a_sum(monkeypatch):
     admitted = []
 
@@ -302,7 +292,6 @@ def test_the_table_has_each_rule_that_forbids_something():
     assert {rule.name for rule in dataclasses.fields(p2pfl.Policy)} == in_table | only_allow
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rule", KEPT)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", PLACES)

@@ -73,7 +73,7 @@ def check(script, models, *in_round_1):
         assert np.allclose(script.losses[1, "after"][index], 2 * script.shares(*in_round_1), atol=1e-3)
 
 
-@pytest.mark.parametrize("count", [None, pytest.param(ROUNDS, marks=pytest.mark.costly)])
+@pytest.mark.parametrize("count", [None, ROUNDS])
 def test_the_first_site_with_new_rows_completes_the_round(count, caplog):
     script = Quiet({0: 20, 1: math.inf}, count=count)
     check(script, script.run(), 0, 2, 3)
@@ -82,7 +82,6 @@ def test_the_first_site_with_new_rows_completes_the_round(count, caplog):
     assert not warnings_in(caplog)
 
 
-@pytest.mark.costly(but=["unmasked"])
 @pytest.mark.parametrize(("unmasked", "sites"), [(False, (0, 1, 2)), (True, (0,))], ids=["masked", "unmasked"])
 def test_a_quiet_night_costs_no_warning_and_no_attempts(unmasked, sites, caplog, monkeypatch):
     attempts = []
@@ -94,7 +93,6 @@ def test_a_quiet_night_costs_no_warning_and_no_attempts(unmasked, sites, caplog,
     assert not warnings_in(caplog)
 
 
-@pytest.mark.costly
 def test_finish_ends_a_run_whose_first_round_waits():
     class Finishing(Quiet):
         async def round(self, group, round):
@@ -112,13 +110,11 @@ def test_a_site_without_consent_is_awaited_and_told_so_once(caplog):
     assert "p2pfl leave-out" in warning
 
 
-@pytest.mark.costly
 def test_a_quiet_site_replaces_one_that_is_dead_for_good(tmp_path):
     script = Quiet({0: 200}, **outage(tmp_path, "3,4,0"))
     check(script, script.run()[:3], 0, 1, 2)
 
 
-@pytest.mark.costly
 def test_a_quiet_site_replaces_one_that_hangs():
     class Hung(Quiet):
         async def round(self, group, round):
@@ -133,7 +129,6 @@ def test_a_quiet_site_replaces_one_that_hangs():
     assert np.allclose(script.run()[0][1], script.shares(0, 1, 2), atol=1e-5)
 
 
-@pytest.mark.costly(but=["True"])
 @pytest.mark.parametrize("consents", [True, False])
 def test_a_site_with_nearly_all_the_weight_skips_and_the_service_goes_on(consents, caplog):
     skipped = []
@@ -155,7 +150,6 @@ def test_a_site_with_nearly_all_the_weight_skips_and_the_service_goes_on(consent
     assert sum("gets the weight 0" in line for line in warnings_in(caplog)) == 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("who", ["server", "0", "2"])
 def test_a_restart_within_a_quiet_spell_costs_nothing(who, tmp_path):
     script = Quiet({0: 100, 1: math.inf}, **outage(tmp_path, f"{who},20,0", f"{who},40,1"))
@@ -163,7 +157,6 @@ def test_a_restart_within_a_quiet_spell_costs_nothing(who, tmp_path):
         assert np.allclose(model[1], script.shares(0, 2, 3), atol=1e-5)
 
 
-@pytest.mark.costly(but=["0-True"])
 @pytest.mark.parametrize("consents", [True, False])
 @pytest.mark.parametrize("patience", [0, 200])
 def test_all_loops_with_a_count_end_with_an_error_if_the_weight_never_comes(consents, patience):
@@ -177,7 +170,6 @@ def test_all_loops_with_a_count_end_with_an_error_if_the_weight_never_comes(cons
     assert all(60 < time < 100 + patience for time in Impatient({0: 1e9, 1: 1e9}, count=3, consents=consents).run())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "settings",
     [

@@ -56,7 +56,6 @@ async def train(group, rounds=1, after_mean=lambda: asyncio.sleep(0)):
 
 
 @pytest.mark.slow
-@pytest.mark.costly(but=["True-all-sites"])
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("cheats", [False, True])
 def test_sites_with_different_models_do_not_unmask_a_pooled_call(setup, cheats, monkeypatch):
@@ -121,7 +120,6 @@ def test_an_honest_server_adds_without_a_site_that_has_another_model():
 
 
 @pytest.mark.slow
-@pytest.mark.costly(but=["update-all-sites"])
 @pytest.mark.parametrize("setup", ["star", "all-sites", "hierarchy"])
 @pytest.mark.parametrize("following", ["call", "update", "next round"])
 def test_sites_with_different_results_unmask_nothing(setup, following, monkeypatch):

@@ -100,7 +100,6 @@ class Nodes:
         return any(rounds != sorted(rounds) for rounds in self.rounds.values())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("round", [0, 1])
 async def test_the_rounds_go_on_after_a_lost_mean_whose_site_returns_at_once(round, tmp_path, monkeypatch, caplog):
     nodes = Nodes(tmp_path)
@@ -125,7 +124,7 @@ async def test_the_rounds_go_on_after_a_lost_mean_whose_site_returns_at_once(rou
 
 @pytest.mark.parametrize(
     ("masked", "backup_round"),
-    [(False, 1), pytest.param(True, 1, marks=pytest.mark.costly), pytest.param(True, 0, marks=pytest.mark.costly)],
+    [(False, 1), (True, 1), (True, 0)],
 )
 async def test_a_restored_server_takes_up_the_model_of_its_sites(masked, backup_round, tmp_path, caplog):
     nodes = Nodes(tmp_path, masked=masked)
@@ -141,7 +140,6 @@ async def test_a_restored_server_takes_up_the_model_of_its_sites(masked, backup_
     assert "secure aggregation" not in caplog.text
 
 
-@pytest.mark.costly
 async def test_it_waits_until_most_sites_confirm_that_model_also_from_their_folders(tmp_path):
     nodes = Nodes(tmp_path, masked=False)
     await nodes.restore_server()
@@ -155,7 +153,6 @@ async def test_it_waits_until_most_sites_confirm_that_model_also_from_their_fold
     assert not nodes.has_any_round_fallen()
 
 
-@pytest.mark.costly
 async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(tmp_path):
     nodes = Nodes(tmp_path, masked=False)
     nodes.start("server", *SITES)
@@ -171,7 +168,6 @@ async def test_only_the_server_can_ask_for_a_model_or_stop_a_site(tmp_path):
     assert await nodes.ends() == pytest.approx([ROUNDS * STEP] * 4)
 
 
-@pytest.mark.costly
 async def test_a_model_that_only_some_sites_have_stops_all(tmp_path):
     nodes = Nodes(tmp_path, masked=False)
     nodes.start("server", *SITES)
@@ -187,7 +183,6 @@ async def test_a_model_that_only_some_sites_have_stops_all(tmp_path):
     assert nodes.rounds["north"] == [0, 1, 2, 3]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("way", ["newer folder", "new run"])
 async def test_a_restored_server_with_momentum_stops_all_and_both_ways_go_on(way, tmp_path):
     def with_momentum(model, rounds):
@@ -224,7 +219,6 @@ async def test_a_restored_server_with_momentum_stops_all_and_both_ways_go_on(way
     assert await nodes.ends() == pytest.approx([final] * 4, abs=1e-2)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_over", [False, True], ids=["while the others train", "after their end"])
 async def test_a_site_that_repeats_its_round_alone_goes_on_without_the_pooled_loss(is_over, tmp_path):
     nodes = Nodes(tmp_path, masked=False)

@@ -119,7 +119,6 @@ async def calm_and_rough(column, rough, folder, monkeypatch, **arguments):
     return run
 
 
-@pytest.mark.costly(but=["peers-in-pieces-site2", "star-site2"])
 @pytest.mark.parametrize("rough", ["site0", "site2"])  # the first site leads, and gives its weights
 @pytest.mark.parametrize("column", COLUMNS)
 async def test_first_weights_updates_and_means_arrive(column, rough, tmp_path, monkeypatch):
@@ -130,7 +129,6 @@ async def test_first_weights_updates_and_means_arrive(column, rough, tmp_path, m
     assert min(np.abs(first - first_of(name)).max() for name in NAMES) < 1e-3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("column", ["peers", "star", "ring"])
 async def test_a_site_catches_up(column, tmp_path, monkeypatch):
     run = await calm_and_rough(column, "site2", tmp_path, monkeypatch, rounds=7, away=range(1, 5))
@@ -139,7 +137,6 @@ async def test_a_site_catches_up(column, tmp_path, monkeypatch):
     assert run.counted["site2"][6]
 
 
-@pytest.mark.costly(but=["asked"])
 @pytest.mark.parametrize("is_asked", [False, True], ids=["not-asked", "asked"])
 async def test_a_sum_is_kept_if_the_line_breaks_before_its_members_have_signed_it(is_asked, tmp_path, monkeypatch):
     lines = RoughLines("site0", math.inf, monkeypatch)

@@ -15,8 +15,9 @@ from p2pfl import Identity
 from p2pfl.cli.main import main
 from p2pfl.course.status.stored_runs import runs_in
 from tests.end_to_end.process import free_port
+from tests.preloaded import all_forked
 
-pytestmark = [pytest.mark.slow, pytest.mark.preloaded, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, all_forked, pytest.mark.sockets(patient=True)]
 SCRIPT = """
 import json, pathlib, sys, time
 import numpy as np
@@ -166,7 +167,6 @@ def test_a_server_that_stays_follows_folds_and_experiments_and_resumes_after_a_k
     assert main(["runs", "--runs", "runs/job", "remove", "courses/a", "--yes"]) == 0 and "a" not in stored()
 
 
-@pytest.mark.costly
 def test_a_restarted_server_waits_for_a_restarted_site_that_is_linked_but_not_yet_in_its_loop(star):
     server = star.server("--stay")
     sites = star.held_sites("bb", "a", "bb")
@@ -182,7 +182,6 @@ def test_a_restarted_server_waits_for_a_restarted_site_that_is_linked_but_not_ye
     check(sites, "a", "bb")
 
 
-@pytest.mark.costly
 def test_an_abandoned_run_gives_way_to_another_and_resumes_later(star, capsys):
     star.server("--stay")
     sites = star.held_sites("a", "a")
@@ -197,7 +196,6 @@ def test_an_abandoned_run_gives_way_to_another_and_resumes_later(star, capsys):
     assert not stored()["bb"]["has_left"]
 
 
-@pytest.mark.costly
 def test_the_advice_for_a_lost_folder_works(star):
     server = star.server()
     sites = star.held_sites("a", "a")
@@ -220,7 +218,6 @@ def test_the_advice_for_a_lost_folder_works(star):
     assert codes(server) == [0] and set(stored()) == {"a", "again.a"}
 
 
-@pytest.mark.costly
 def test_fresh_sets_an_unfinished_run_aside_only_if_no_site_is_in_it(star):
     server = star.server()
     kill(*star.held_sites("a", "a"), server)
@@ -241,7 +238,6 @@ def test_fresh_sets_an_unfinished_run_aside_only_if_no_site_is_in_it(star):
     assert codes(star.site(0, "a")) == [2] and "set it aside" in logs("site-0")
 
 
-@pytest.mark.costly
 def test_a_site_that_has_missed_the_end_of_a_fold_gets_it_in_the_next(star):
     Path("job.toml").write_text(Path("job.toml").read_text() + "course.rejoin_seconds = 1\n")
     star.server("--stay")
@@ -256,7 +252,6 @@ def test_a_site_that_has_missed_the_end_of_a_fold_gets_it_in_the_next(star):
     assert first == second == {"a": 5, "bb": 12}
 
 
-@pytest.mark.costly
 def test_a_site_that_waits_in_its_next_fold_has_finished_the_last(star):
     Path("job.toml").write_text(Path("job.toml").read_text() + "course.rejoin_seconds = 1\n")
     star.server("--stay")
@@ -268,7 +263,6 @@ def test_a_site_that_waits_in_its_next_fold_has_finished_the_last(star):
     assert stored()["a"]["has_left"] and not stored()["a"]["owed"]
 
 
-@pytest.mark.costly
 def test_edge_servers_follow(star):
     Path("job.toml").write_text('model.name = "script"\ntopology = {family = "hierarchy", n = 7}\n')
     star.server("--stay")
@@ -279,7 +273,6 @@ def test_edge_servers_follow(star):
     assert "WARNING" not in logs(), logs()
 
 
-@pytest.mark.costly
 def test_a_server_resumes_and_names_the_run_of_an_earlier_release(star):
     server = star.server()
     sites = star.held_sites("a", "a")

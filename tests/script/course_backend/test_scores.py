@@ -45,7 +45,6 @@ def warnings_in(capfd, caplog):
     return [line for line in printed.splitlines() if "warning" in line.lower()]
 
 
-@pytest.mark.costly(but=["one-peers", "one-star", "one-ring"])
 @everywhere
 @pytest.mark.parametrize("changers", [(), (2,), (0, 1, 2, 3)], ids=["none", "one", "all"])
 def test_a_score_of_a_changed_model_is_not_the_final_models(topology, changers, tmp_path):
@@ -100,7 +99,6 @@ def test_a_changed_model_without_a_weight_leaves_the_score_to_the_final_model(to
     assert last["name"] == "test" and "changed_model" not in last
 
 
-@pytest.mark.costly(but=["early-star"])
 @pytest.mark.parametrize("topology", ["peers", "star"])
 @pytest.mark.parametrize(("count", "restarts"), [(8, False), (2, False), (5, True)], ids=["early", "last", "restart"])
 def test_the_best_round_becomes_the_result(topology, count, restarts, tmp_path, capfd, caplog):

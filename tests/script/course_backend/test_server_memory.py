@@ -24,7 +24,6 @@ def script():
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 def test_a_server_warns_once_if_the_models_of_a_round_cannot_fit(monkeypatch, caplog):
     monkeypatch.setattr(server_memory, "ram_bytes", lambda: 4 * WEIGHTS)
     p2pfl.simulate(script, nodes=3, settings=STAR)

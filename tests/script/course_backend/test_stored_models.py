@@ -46,7 +46,7 @@ def run(topology, folder, look, count=ROUNDS, **settings):
 
 @pytest.mark.parametrize(
     ("topology", "count"),
-    [("star", None), ("peers", None), *(pytest.param(each, 6, marks=pytest.mark.costly) for each in ("star", "ring"))],
+    [("star", None), ("peers", None), *((each, 6) for each in ("star", "ring"))],
 )
 def test_a_site_has_the_model_that_its_script_has_and_older_ones(topology, count, tmp_path, caplog):
     site = tmp_path / "site-1" / "state"
@@ -71,7 +71,6 @@ def test_a_site_has_the_model_that_its_script_has_and_older_ones(topology, count
     assert main(["export", str(site), "--round", "4"]) == 0
 
 
-@pytest.mark.costly
 def test_the_model_of_an_edge_is_not_global(tmp_path):
     def look(rounds, model):
         assert value(tmp_path / "site-1" / "state") == 2.5 * (rounds - rounds % 2)

@@ -111,7 +111,6 @@ def is_needed(name, topology):
     return name in PLEDGES or (topology == "ring" and name == "round-000002.safetensors")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("harm", ["cut", full("delete"), full("empty")])
 @pytest.mark.parametrize(("topology", "host"), [("star", SERVER), ("star", 1), ("ring", 0), ("ring", 1), ("peers", 1)])
 def test_any_other_file_than_a_pledge_or_the_last_round_may_be_damaged(topology, host, harm, stopped_runs, tmp_path):
@@ -140,7 +139,6 @@ def test_a_server_resumes_without_all_side_files_and_names_them(stopped_runs, tm
     assert all(name.removesuffix("*") in caplog.text for name in names)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("host", "pattern", "named", "harm"),
     [
@@ -165,7 +163,6 @@ def test_a_stop_names_its_file_and_a_backup_cures_it(host, pattern, named, harm,
     assert run_virtual(again.results(training())) == TRAINED
 
 
-@pytest.mark.costly
 def test_a_site_whose_facts_say_nothing_of_promises_goes_on_without_their_file(stopped_runs, tmp_path):
     run = stopped_runs("star", tmp_path / "run")
     for path in run.folder.glob("1/**/script*.json"):
@@ -176,7 +173,6 @@ def test_a_site_whose_facts_say_nothing_of_promises_goes_on_without_their_file(s
     assert run_virtual(run.results(training())) == TRAINED
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("count", [3000, full(20_000)])
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 async def test_a_model_and_a_pooled_pytree_may_have_thousands_of_tensors(topology, count):

@@ -115,7 +115,6 @@ CELLS = [
 ]
 
 
-@pytest.mark.costly(but=["hierarchy-simulated-pytree"])
 @pytest.mark.parametrize(
     ("topology", "place", "kind"),
     [pytest.param(*cell, marks=[pytest.mark.full] * (cell not in IN_CI)) for cell in CELLS],

@@ -106,7 +106,7 @@ async def train(group, index=1):
 
 
 @on_sockets
-@pytest.mark.parametrize("topology", ["star", "gossip", pytest.param("hierarchy", marks=pytest.mark.costly)])
+@pytest.mark.parametrize("topology", ["star", "gossip", "hierarchy"])
 def test_a_site_without_a_list_is_told_once_before_its_first_value_leaves(topology, hosts_of, caplog, capsys):
     hosts = hosts_of(topology)
     bound, carefree, *listed = hosts.course.sites

@@ -30,9 +30,9 @@ class OnUsersNodes(str):
     __slots__ = ()
 
 
-def on_users_nodes(topology, marks=()):
+def on_users_nodes(topology):
     """A column for `parametrize`."""
-    return pytest.param(OnUsersNodes(topology), id=f"users-{topology}", marks=marks)
+    return pytest.param(OnUsersNodes(topology), id=f"users-{topology}")
 
 
 def run_sites(topology, script, settings, folder=None):

@@ -65,7 +65,6 @@ def assert_as_by_hand(outcome):
         torch.testing.assert_close(last(ROWS), model(ROWS), atol=1e-4, rtol=0)
 
 
-@pytest.mark.costly
 @PLACES
 def test_a_classifier_with_lora_needs_no_seed(place, tmp_path):
     seeds = iter(range(9))  # a restart draws another head too
@@ -74,7 +73,6 @@ def test_a_classifier_with_lora_needs_no_seed(place, tmp_path):
     assert_as_by_hand(outcome)
 
 
-@pytest.mark.costly
 @PLACES
 def test_a_run_whose_digest_covers_the_originals_goes_on(place, tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.modules.kinds.unused_originals", lambda _: set())
@@ -84,14 +82,12 @@ def test_a_run_whose_digest_covers_the_originals_goes_on(place, tmp_path, monkey
     assert_as_by_hand(outcome)
 
 
-@pytest.mark.costly
 @PLACES
 def test_a_frozen_matrix_that_differs_is_named(place):
     with pytest.raises((ConfigError, InvalidTree), match=r"first in base_model.model.0.base_layer.weight; .* seed"):
         simulate(lambda index: classifier(0, body_seed=index == 2), place)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("place", [{}, {"course.name": "fedper", "unmasked": True}], ids=["peers", "local layers"])
 @pytest.mark.filterwarnings("ignore:Specified to not save vera_A")
 def test_other_random_projections_are_refused(place):
@@ -114,7 +110,6 @@ def allocate_ranks(model, round):
     model.base_model.update_and_allocate(round.number + 1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("during", "said"),
     [(merge_and_unmerge, "base_layer.weight.*merge a copy"), (allocate_ranks, "rank_pattern.*update_and_allocate")],

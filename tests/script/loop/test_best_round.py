@@ -18,7 +18,6 @@ from tests.script.backend.test_run_stop import ends_of, stored_values
 from tests.script.course_backend.embedded import SERVER, SITES, places
 
 pytestmark = pytest.mark.slow
-costly = pytest.mark.costly
 LOSSES = [5, 3, 1, 2, 1.5, 4, 0.5, 6]  # of the rounds; the third is the best of the first six
 
 
@@ -51,11 +50,7 @@ def script(count, means=None, *, patience=99, pools=True, **options):
 
 
 @pytest.mark.parametrize("topology", ["peers", "star"])
-@pytest.mark.parametrize(
-    ("count", "patience", "best"),
-    [(4, 99, 2), pytest.param(3, 99, 2, marks=costly), pytest.param(8, 2, 2, marks=costly),
-     pytest.param(8, 0, 0, marks=costly)],
-)  # fmt: skip
+@pytest.mark.parametrize(("count", "patience", "best"), [(4, 99, 2), (3, 99, 2), (8, 2, 2), (8, 0, 0)])
 async def test_the_loop_and_every_folder_end_with_the_kept_round(topology, count, patience, best, tmp_path):
     means = {}
     async with places("memory") as where:
@@ -67,7 +62,6 @@ async def test_the_loop_and_every_folder_end_with_the_kept_round(topology, count
     assert p2pfl.load_run(tmp_path / "0", round=max(means) + 1)["w"][0] == means[max(means)][0]
 
 
-@costly
 @pytest.mark.parametrize("options", [{"momentum": 0.9}, {"bits": 8}])
 async def test_it_is_the_very_model_that_was_scored(options, tmp_path):
     means = {}
@@ -75,7 +69,6 @@ async def test_it_is_the_very_model_that_was_scored(options, tmp_path):
     assert np.array_equal(p2pfl.load_run(tmp_path / "1")["w"], means[2])
 
 
-@costly
 async def test_a_servers_optimizer_does_not_move_it(tmp_path):
     course = tmp_path / "course.toml"
     course.write_text('[course]\nname = "fedavgm"\n[topology]\nfamily = "star"\n')
@@ -88,7 +81,6 @@ async def test_a_servers_optimizer_does_not_move_it(tmp_path):
     assert ends == [means[2][0]] * SITES and stored_values(tmp_path / "nodes") == [means[2][0]] * (SITES + 1)
 
 
-@costly
 async def test_a_higher_count_goes_on_from_the_last_round(tmp_path):
     async with places("memory") as where:
         assert await ends_of(where, "peers", script(5), tmp_path) == pytest.approx([4] * SITES)
@@ -134,7 +126,7 @@ class Means(dict):
 
 
 @pytest.mark.parametrize("topology", ["peers", "star"])
-@pytest.mark.parametrize(("after", "pause"), [(2, 1), pytest.param(0, 22, marks=costly)])
+@pytest.mark.parametrize(("after", "pause"), [(2, 1), (0, 22)])
 async def test_a_site_that_does_not_know_the_best_score_is_overruled(topology, after, pause, tmp_path):
     means = Means(after)
     async with places("memory") as where:
@@ -143,7 +135,6 @@ async def test_a_site_that_does_not_know_the_best_score_is_overruled(topology, a
     assert set(stored_values(tmp_path)) == {means[2][0]}
 
 
-@costly
 @pytest.mark.parametrize("topology", ["peers", "star"])
 async def test_a_site_whose_file_is_lost_gets_the_model_again(topology, tmp_path):
     means = Means(3)
@@ -160,9 +151,8 @@ async def test_a_site_whose_file_is_lost_gets_the_model_again(topology, tmp_path
     assert ends == [means[2][0]] * SITES and set(stored_values(tmp_path)) == {means[2][0]}
 
 
-@costly
 async def test_a_server_that_has_lost_the_round_takes_it_from_most_sites(tmp_path, monkeypatch):
-    async def lost(desk, rounds):
+    async def lost(store, rounds):
         return None
 
     monkeypatch.setattr(ModelStore, "own_model", lost)
@@ -172,7 +162,6 @@ async def test_a_server_that_has_lost_the_round_takes_it_from_most_sites(tmp_pat
     assert stored_values(tmp_path) == [means[2][0]] * (SITES + 1)
 
 
-@costly
 async def test_a_server_takes_no_model_from_half_of_its_sites(tmp_path, monkeypatch):
     asked = []
     ask = p2pfl.Peer.ask
@@ -200,7 +189,6 @@ async def test_a_server_takes_no_model_from_half_of_its_sites(tmp_path, monkeypa
     assert FetchBest not in asked and not [*tmp_path.rglob("best-model-*")]
 
 
-@costly
 async def test_a_stranger_neither_gets_nor_changes_it():
     hosts = Hosts(3)
     means = Means(1)
@@ -224,7 +212,7 @@ async def test_a_stranger_neither_gets_nor_changes_it():
     [
         ("peers", {"overlap": True}, "overlap"),
         ("peers", {"local": [np.zeros(3)]}, "personalized"),
-        pytest.param("ring", {}, "gossip", marks=costly),
+        ("ring", {}, "gossip"),
     ],
 )
 async def test_it_is_refused_where_the_result_would_not_be_the_scored_model(topology, options, cause, tmp_path):

@@ -88,7 +88,6 @@ def costs_in(place, count, depth, folder):
     return result
 
 
-@pytest.mark.costly(but=["peers-4"])
 @pytest.mark.parametrize("count", [4, None])
 @pytest.mark.parametrize("place", ["peers", "star"])
 def test_a_round_moves_two_models_and_the_moments_with_waits_that_ignore_the_tensors(place, count, tmp_path):

@@ -112,7 +112,6 @@ def by_hand(momentum, rounds, weights):
     return common.state_dict()
 
 
-@pytest.mark.costly(but=["0-masked"])
 @pytest.mark.parametrize(
     ("momentum", "way"), [(0, "masked"), (0.7, "masked"), (0.7, "sliced"), (0.7, "plain"), (0, "plain")]
 )
@@ -177,13 +176,11 @@ async def test_a_tree_is_loaded_in_place_as_far_as_it_can_be():
     assert await Hosts(3).run(program) == [([1, 1], [1, 1], 1)] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.skipif(find_spec("jax") is None, reason="needs JAX")
 def test_arrays_of_jax_are_trees():
     subprocess.run([sys.executable, "-m", "tests.script.loop.with_jax"], cwd=Path(__file__).parents[3], check=True)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_registered_nodes_of_jax_are_trees(tmp_path):
     tests = Path(__file__).with_name("jax_nodes.py")
@@ -224,7 +221,6 @@ async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
 # -- members that return -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.pairings("3-victims0-averaged")
 @pytest.mark.parametrize("point", ["begun", "averaged", "evaluated"])
 @pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [0]), (4, [0, 1]), (3, [0, 1, 2])])
@@ -446,7 +442,6 @@ async def test_one_member_finishes_the_run_for_all(early, tmp_path):
     assert await hosts.run(program) == [(6, 4)] * 4
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("stop", [None, dict.fromkeys(range(3), 2)], ids=["count", "break"])
 async def test_a_finished_run_loads_its_model_and_a_larger_count_continues_it(stop, tmp_path):
     count = 2 if stop is None else 3

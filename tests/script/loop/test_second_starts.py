@@ -93,7 +93,6 @@ def sites(topology, tmp_path, monkeypatch):
     return Sites(topology, tmp_path, monkeypatch)
 
 
-@pytest.mark.costly(but=["peers-count", "ring-count", "star-count"])
 @pytest.mark.parametrize("ending", ["count", "break", "finish"])
 @everywhere
 async def test_only_a_kill_or_the_word_gives_a_second_start_the_old_model(sites, ending):
@@ -109,7 +108,6 @@ async def test_only_a_kill_or_the_word_gives_a_second_start_the_old_model(sites,
     assert (await sites.run(run="second"))[:SITES] == [6] * SITES
 
 
-@pytest.mark.costly(but=["peers-break"])
 @pytest.mark.parametrize("ending", ["count", "break", "finish"])
 @everywhere
 async def test_a_site_that_has_failed_behind_its_loop_resumes_only_unchanged_and_the_others_wait(sites, ending):
@@ -132,7 +130,6 @@ async def test_a_site_that_has_failed_behind_its_loop_resumes_only_unchanged_and
     assert (await outcomes(tasks))[:SITES] == [3] * SITES
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("ending", ["count", "finish"])
 @everywhere
 async def test_an_exit_with_the_code_0_within_the_group_is_a_normal_end(sites, ending):
@@ -143,7 +140,6 @@ async def test_an_exit_with_the_code_0_within_the_group_is_a_normal_end(sites, e
     assert is_stop((await sites.run())[1])
 
 
-@pytest.mark.costly(but=["peers"])
 @everywhere
 async def test_the_stop_first_serves_a_site_that_has_missed_the_end_and_was_mended(sites):
     if sites.topology != "ring":

@@ -61,7 +61,6 @@ async def test_a_stored_loop_with_other_statistics_is_refused(tmp_path, monkeypa
         assert isinstance(error, InvalidTree) and "buffers" in str(error) and "p2pfl.load_run" in str(error)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("options", [{}, full({"bits": 8}), {"bits": 8, "overlap": True}])
 async def test_one_line_gives_the_bytes_of_an_update(options):
     """Among three members, each sends two thirds of its update, and its third of the total twice."""

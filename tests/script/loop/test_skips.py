@@ -26,7 +26,6 @@ from tests.script.course_backend.embedded import free_addresses, places, whole_r
 
 pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("topology", ["peers", "star"])
-both_but_costly = pytest.mark.parametrize("topology", ["peers", pytest.param("star", marks=pytest.mark.costly)])
 ROUNDS = 3
 
 
@@ -101,10 +100,10 @@ async def test_the_others_average_without_one_quiet_site(topology):
     assert not hosts.troubles
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize(
     ("count", "tries", "quiet"),
-    [(None, 8, {2, 3}), (ROUNDS, 3, {2, 3}), pytest.param(None, 3, {0, 1, 2, 3}, marks=pytest.mark.costly)],
+    [(None, 8, {2, 3}), (ROUNDS, 3, {2, 3}), (None, 3, {0, 1, 2, 3})],
 )
 async def test_a_round_that_needs_a_quiet_site_is_given_to_it_again(topology, count, tries, quiet):
     script = Quiet(quiet, tries, count)
@@ -131,12 +130,12 @@ async def test_a_round_that_needs_a_quiet_site_is_given_to_it_again(topology, co
     assert not hosts.troubles or count
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize(
     ("options", "quiet", "seconds", "cure"),
     [
         ({}, {2, 3}, 60, "weight"),
-        pytest.param({"patience": 200}, {2, 3}, 200, "weight", marks=pytest.mark.costly),
+        ({"patience": 200}, {2, 3}, 200, "weight"),
         ({"may_be_left_out": False}, {3}, 60, "may_be_left_out"),
     ],
 )
@@ -151,7 +150,7 @@ async def test_a_loop_with_a_count_gives_a_quiet_round_up(topology, options, qui
     assert cure in str(outcomes[3])
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_finish_ends_a_loop_whose_sites_are_all_quiet(topology, when):
     async def program(group, number):
@@ -197,7 +196,6 @@ class Scheduled:
                 await group.finish()
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("count", [None, ROUNDS])
 @pytest.mark.parametrize("way", ["no folder", "folder", "restart"])
@@ -217,7 +215,6 @@ async def test_a_schedule_steps_once_for_a_round_that_is_given_again(topology, c
     assert not [each for each in hosts.troubles if "local state" in str(each)]
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("is_named", [False, True], ids=["found", "named"])
 @pytest.mark.parametrize("stop", ["kill", "break"])
@@ -300,20 +297,15 @@ class Batches:
         return result
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize(
     ("options", "has_folder"),
     [
         ({"bad": [0]}, False),
-        *(
-            pytest.param(*each, marks=pytest.mark.costly)
-            for each in [
-                ({"bad": [0], "is_lazy": True}, True),
-                ({"bad": [1, 2]}, True),
-                ({"bad": [1], "factor": math.inf}, False),
-                ({"bad": [4], "factor": 1e4, "rounds": 5}, False),
-            ]
-        ),
+        ({"bad": [0], "is_lazy": True}, True),
+        ({"bad": [1, 2]}, True),
+        ({"bad": [1], "factor": math.inf}, False),
+        ({"bad": [4], "factor": 1e4, "rounds": 5}, False),
     ],
     ids=str,
 )
@@ -328,7 +320,6 @@ async def test_a_bad_batch_leaves_no_trace(topology, options, has_folder, tmp_pa
     assert [type(each) for each in hosts.troubles] == [UpdateSkipped]
 
 
-@pytest.mark.costly
 @both
 async def test_a_finite_accident_in_the_first_round_is_held_back(topology):
     script = Batches([0], 1e4)
@@ -353,7 +344,6 @@ async def test_a_model_that_begins_near_zero_loses_only_one_training():
     assert not hosts.troubles
 
 
-@pytest.mark.costly
 async def test_a_loop_with_a_count_still_raises_for_a_bad_batch():
     hosts = Hosts(4, may_be_left_out=True)
     tasks = [hosts.start(number, Batches([0], count=2)) for number in range(4)]
@@ -362,7 +352,7 @@ async def test_a_loop_with_a_count_still_raises_for_a_bad_batch():
     await hosts.outcomes()
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize("value", [math.nan, -math.inf])
 async def test_values_that_are_not_finite_get_the_weight_0(topology, value):
     async def program(group, number):
@@ -386,7 +376,7 @@ async def test_values_that_are_not_finite_get_the_weight_0(topology, value):
     assert np.allclose(outcomes, [[1, 1, 1, 3, number < 3, number == 3] for number in range(4)], atol=1e-4)
 
 
-@both_but_costly
+@both
 @pytest.mark.parametrize(
     ("rows", "options"), [(5, {"policy": p2pfl.Policy(min_rows=10)}), (10**5, {})], ids=["min_rows", "unequal_sums"]
 )
@@ -437,7 +427,6 @@ async def test_a_state_that_is_not_finite_is_never_saved(tmp_path):
 # -- health ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 @both
 async def test_health_fails_after_three_bad_updates_and_after_an_error(topology):
@@ -506,7 +495,6 @@ async def test_break_is_healthy_until_its_task_ends(then, is_failing):
     succeeded(await hosts.run(program))
 
 
-@pytest.mark.costly
 async def test_health_fails_while_a_site_keeps_withdrawing_an_update_that_the_others_need():
     weights = [10**5] * 4 + [1]
 

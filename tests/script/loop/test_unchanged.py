@@ -46,7 +46,6 @@ def training(changed, before_mean=lambda: None):
     return program
 
 
-@pytest.mark.costly(but=["whole"])
 async def test_the_bytes_follow_the_tensors_that_anybody_has_changed():
     hosts, marks = Hosts(4, latency=0.02), []
     changed = [(0, 1, 2, 3), (2,), (), (0, 3), (0, 1, 2, 3), ()]

@@ -70,7 +70,6 @@ def starting(buffer, rounds=1, *, persistent=True):
     return program
 
 
-@pytest.mark.costly(but=["3-policy0-one number"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("kind", DATA)
 @pytest.mark.parametrize(("count", "policy"), [(3, ACCEPTING), (4, STRICT)])
@@ -115,7 +114,6 @@ async def test_the_run_begins_with_the_others_weights_once_the_first_site_has_st
     assert await hosts.outcomes() == [16] * 4
 
 
-@pytest.mark.costly(but=["random features"])
 @pytest.mark.parametrize("kind", PATTERNS)
 async def test_an_accepted_pattern_is_one_members(kind):
     hosts = Hosts(3, policy=ACCEPTING)
@@ -125,7 +123,6 @@ async def test_an_accepted_pattern_is_one_members(kind):
     assert hosts.troubles == []
 
 
-@pytest.mark.costly(but=["a count"])
 @pytest.mark.parametrize("kind", sweep(PATTERNS, ["random features", "a permutation", "a count", "a mask with -inf"]))
 async def test_a_policy_that_requires_masks_refuses_a_pattern_until_it_is_equal(kind, tmp_path):
     hosts = Hosts(4, tmp_path, policy=STRICT)
@@ -152,7 +149,6 @@ async def test_a_group_without_masks_begins_with_the_same_mean():
     assert await Hosts(2, masked=False, policy=ACCEPTING).run(starting(DATA["one number"])) == [0.5] * 2
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["running_mean", "batch_stats.shift"])
 async def test_running_statistics_are_averaged_however_unlike_they_are(name):
     async def program(group, number):
@@ -167,7 +163,6 @@ async def test_running_statistics_are_averaged_however_unlike_they_are(name):
         assert tree["num_batches_tracked"] == 3
 
 
-@pytest.mark.costly
 async def test_a_restart_does_not_add_the_buffers_again(tmp_path):
     hosts = Hosts(3, tmp_path, policy=ACCEPTING)
     await hosts.run(starting(DATA["one number"]))
@@ -176,7 +171,6 @@ async def test_a_restart_does_not_add_the_buffers_again(tmp_path):
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize("odd", [None, torch.zeros(3)])
 @pytest.mark.parametrize("seat", [0, 3])
 async def test_a_member_with_other_buffers_is_refused(odd, seat):
@@ -187,7 +181,6 @@ async def test_a_member_with_other_buffers_is_refused(odd, seat):
     assert found == [5] * 3
 
 
-@pytest.mark.costly
 async def test_a_member_that_restarts_after_the_mean_gets_the_first_weights(monkeypatch, tmp_path):
     real = FirstBuffers.agree
     waiting = []
@@ -223,7 +216,6 @@ async def test_a_leader_may_die_within_the_mean(monkeypatch):
 
 
 @consenting
-@pytest.mark.costly(but=["values3-policy3-SumLost"])
 @pytest.mark.parametrize(
     ("values", "policy", "outcome"),
     [
@@ -246,7 +238,6 @@ async def test_after_a_lost_mean_only_equal_buffers_leave(monkeypatch, values, p
 
 
 @consenting
-@pytest.mark.costly(but=["shape0"])
 @pytest.mark.parametrize("shape", [(), (1,)])
 async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tmp_path, shape):
     real = FirstBuffers.agree

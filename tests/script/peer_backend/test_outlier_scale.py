@@ -22,7 +22,6 @@ def converging(count):
 
 
 @consenting
-@pytest.mark.costly(but=["False"])
 @pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])
 async def test_the_scale_outlasts_a_restart(masked, tmp_path):

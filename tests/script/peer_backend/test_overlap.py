@@ -113,7 +113,6 @@ def test_other_calls_of_a_round_keep_their_places():
     assert sorted(totals) == [(3 * number, number, True) for number in range(6) for _ in range(6)]
 
 
-@pytest.mark.costly
 def test_nine_tenths_of_the_time_are_training_where_a_mean_takes_as_long():
     def seconds_of(count, training, **options):
         hosts = Hosts(4)
@@ -164,7 +163,6 @@ def test_break_leaves_all_with_the_fragments_that_have_arrived():
 
 
 @consenting
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("victim", "seconds"), [("leader", 0.03), full("leader", 0.09), ("follower", 0.05), ("all", 0.09)]
 )

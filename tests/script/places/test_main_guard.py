@@ -25,7 +25,6 @@ def main():
         work()
 """
 PLACES = ["-m p2pfl simulate train.py --nodes 2", "-m p2pfl launch 2 train.py", "-m p2pfl.node train.py", "train.py"]
-COSTLY = pytest.mark.costly
 
 
 def run(folder, text, command="train.py"):
@@ -42,18 +41,16 @@ def assert_names_the_guard(code, output):
     assert "a worker has run" not in output
 
 
-@pytest.mark.parametrize("command", [*(pytest.param(each, marks=COSTLY) for each in PLACES[:-1]), PLACES[-1]])
+@pytest.mark.parametrize("command", PLACES)
 def test_a_script_without_a_guard_is_told_to_add_one(tmp_path, command):
     assert_names_the_guard(*run(tmp_path, f"{IN_GROUP}\nmain()", command))
 
 
-@COSTLY
 def test_a_spawned_worker_names_the_guard_too(tmp_path):
     text = IN_GROUP.replace("work()", 'work(multiprocessing.get_context("spawn"))')
     assert_names_the_guard(*run(tmp_path, f"{text}\nmain()"))
 
 
-@COSTLY
 def test_a_node_of_your_own_names_the_guard_and_not_its_port(tmp_path):
     text = """
 async def main():
@@ -77,7 +74,6 @@ def main():
 """
 
 
-@COSTLY
 @pytest.mark.parametrize("command", PLACES)
 def test_a_loader_has_workers_under_a_guard(tmp_path, command):
     code, output = run(tmp_path, WITH_LOADER, command)
@@ -85,7 +81,6 @@ def test_a_loader_has_workers_under_a_guard(tmp_path, command):
     assert "the total is 10" in output
 
 
-@COSTLY
 @pytest.mark.parametrize("method", ["forkserver", "spawn", "fork"])
 def test_a_child_may_enter_a_group_in_its_target(tmp_path, method):
     text = f"""

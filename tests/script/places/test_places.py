@@ -142,7 +142,6 @@ with p2pfl.Group({}) as group:
 """
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_tracker(tmp_path):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -167,7 +166,6 @@ def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_
     assert (tmp_path / "state" / "group.lock").exists()
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 def test_launch_replaces_real_hosts_resumes_and_ends_with_one_ctrl_c(tmp_path):
     real = 'peers=["north.invalid:1", "south.invalid:1"], network_key="none.key", folder="real"'

@@ -64,7 +64,6 @@ def test_the_help_of_a_simulated_script_names_the_topologies(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 def test_a_node_without_a_script_says_what_to_add(tmp_path):
     command = [sys.executable, "-u", "-m", "p2pfl.node", "--peers", "127.0.0.1:1"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as node:

@@ -12,7 +12,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 GROUP = ("p2pfl.script.group", "p2pfl.peer_protocol.member.own_node", "p2pfl.peer_protocol.status.pages")
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
 def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -24,7 +23,6 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     assert not any("different values" in output for output in outputs)
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
 def test_shards_copies_and_the_link_of_four_ranks_are_checked(tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
@@ -46,7 +44,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.costly
 def test_ranks_of_torchrun_meet_before_torch_is_loaded(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     (tmp_path / "early.py").write_text(EARLY)
@@ -84,7 +81,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded("torch.distributed")
 def test_all_ranks_have_the_same_history_also_after_a_restart(tmp_path):
     (tmp_path / "history.py").write_text(HISTORY)
@@ -122,7 +118,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded("torch.distributed")
 def test_a_stop_that_follows_a_mean_reaches_all_ranks_whichever_site_finds_it(tmp_path):
     (tmp_path / "stopped.py").write_text(STOPPED)

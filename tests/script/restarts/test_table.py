@@ -34,14 +34,12 @@ ROWS = [
 
 
 def cells():
-    """CI runs every third row in one cell, and takes the cells in turn. The other cells are costly."""
     found = []
-    for number, row in enumerate(ROWS):
+    for row in ROWS:
         places = PLACES[:1] if row.stops_at_first_start else PLACES
         pairs = [(topology, place) for topology in TOPOLOGIES for place in places]
         for pair in pairs:
-            marks = () if number % 3 == 0 and pair == pairs[number % len(pairs)] else pytest.mark.costly
-            found.append(pytest.param(row, *pair, id="-".join([row.__name__, *pair]), marks=marks))
+            found.append(pytest.param(row, *pair, id="-".join([row.__name__, *pair])))
     return pytest.mark.parametrize(("row", "topology", "place"), found)
 
 
@@ -86,14 +84,12 @@ def test_a_killed_recipe_ends_as_a_hand_written_run_or_stops(row, topology, plac
         check_numbers(trial)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("row", [row for row in ROWS if not row.stops_at_first_start])
 def test_an_unbroken_run_ends_so_too(row, topology):
     check_numbers(Trial(row, topology).run())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("row", ROWS)
 def test_a_recipe_would_show_a_lost_state(row):
     change = max(map(distance, by_hand(row)[0], by_hand(row, forgets=True)[0], strict=True))
@@ -105,7 +101,6 @@ def test_each_recipe_that_stops_has_a_mended_form():
         assert not row.stop or any(each.stop is None and each.__base__ is row for each in ROWS), row
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("rows", "library"), [("jax", "flax"), ("keras", "keras"), ("frozen", "torch")])
 def test_the_rows_with_a_process_of_their_own(rows, library, tmp_path):
     if find_spec(library) is None:

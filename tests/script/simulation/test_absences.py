@@ -11,7 +11,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.sim.loop import Stalled
 from tests.script.simulation.test_scripts import outage
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 TOPOLOGIES = pytest.mark.parametrize("topology", [{}, {"topology.family": "star"}], ids=["peers", "star"])
 
 

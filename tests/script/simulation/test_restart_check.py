@@ -16,7 +16,6 @@ from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
 
 pytestmark = pytest.mark.slow
-COSTLY = pytest.mark.costly
 TOPOLOGIES = {"peers": {}, "star": {"topology.family": "star"}, "ring": {"topology.family": "ring", "unmasked": True}}
 
 
@@ -66,7 +65,6 @@ def place(found):
     return found.verdict, found.loop, found.round
 
 
-@COSTLY
 @pytest.mark.parametrize(("rate", "topology"), [(counter, "peers"), (cursor, "star"), (generator, "ring")])
 def test_what_a_restart_loses_is_found_and_its_cure_passes(rate, topology):
     assert place(check(partial(script, rate), topology)) == ("differs", 1, 2)
@@ -75,14 +73,12 @@ def test_what_a_restart_loses_is_found_and_its_cure_passes(rate, topology):
     assert "3 rounds, after 6 restarts" in cured.sentence
 
 
-@COSTLY
 def test_a_sampled_site_gets_its_default_generators_back():
     drawing = partial(script, lambda _: random.random(), count=8)
     found = check(drawing, "star", **{"course.fraction": 0.6, "unmasked": True, "may_be_left_out": True})
     assert found.verdict == "agrees", found.sentence
 
 
-@COSTLY
 def test_a_state_that_one_site_builds_up_late_is_found():
     def late():
         with p2pfl.Group() as group:
@@ -96,7 +92,6 @@ def test_a_state_that_one_site_builds_up_late_is_found():
     assert place(check(late)) == ("differs", 1, 5)
 
 
-@COSTLY
 def test_a_lost_count_of_rounds_is_found_although_each_training_agrees():
     def stopping_early():
         with p2pfl.Group() as group:
@@ -109,7 +104,6 @@ def test_a_lost_count_of_rounds_is_found_although_each_training_agrees():
     assert place(check(stopping_early)) == ("differs", 1, 3)
 
 
-@COSTLY
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_the_loop_is_named_among_several_runs(topology):
     def folds():
@@ -122,7 +116,6 @@ def test_the_loop_is_named_among_several_runs(topology):
     assert "round 2 of loop 2" in found.sentence
 
 
-@COSTLY
 def test_first_weights_from_a_lost_variable_are_blamed_on_the_script():
     def two_loops():
         with p2pfl.Group() as group:
@@ -138,7 +131,6 @@ def test_first_weights_from_a_lost_variable_are_blamed_on_the_script():
     assert place(check(two_loops)) == ("differs", 2, 1)
 
 
-@COSTLY
 def test_a_script_that_does_not_repeat_itself_is_asked_for_a_seed():
     found = check(partial(script, lambda state: random.SystemRandom().random(), count=2))
     assert found.verdict == "unknown"
@@ -146,7 +138,6 @@ def test_a_script_that_does_not_repeat_itself_is_asked_for_a_seed():
     assert "seed" in found.sentence
 
 
-@COSTLY
 def test_an_error_after_the_restart_is_the_finding():
     def fails_on_resuming():
         with p2pfl.Group() as group:
@@ -161,7 +152,6 @@ def test_an_error_after_the_restart_is_the_finding():
     assert "the cache is gone" in found.sentence
 
 
-@COSTLY
 def test_a_stop_of_p2pfl_after_the_restart_is_the_finding():
     torch = pytest.importorskip("torch")
 
@@ -183,7 +173,6 @@ def test_a_stop_of_p2pfl_after_the_restart_is_the_finding():
     assert check(rate_by_hand, accept=["unsaved_state"]).verdict == "differs"
 
 
-@COSTLY
 def test_a_run_of_one_round_has_no_answer():
     found = check(partial(script, counter, count=1))
     assert found.verdict == "unknown"
@@ -213,7 +202,6 @@ def with_record_noise():
             round.average()
 
 
-@COSTLY
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
 @pytest.mark.parametrize("cause", ["overlap", "RecordNoise"])
 def test_what_cannot_be_checked_is_not_blamed_on_the_script(cause):
@@ -224,7 +212,6 @@ def test_what_cannot_be_checked_is_not_blamed_on_the_script(cause):
     assert cause in found.sentence
 
 
-@COSTLY
 @pytest.mark.parametrize(
     ("options", "topology", "settings"),
     [
@@ -238,7 +225,6 @@ def test_neither_rounding_nor_absences_pass_for_a_lost_state(options, topology, 
     assert check(partial(script, constant, **options), topology, **settings).verdict == "agrees"
 
 
-@COSTLY
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_the_others_wait_for_a_site_that_restarts_slowly(topology):
     def starting():
@@ -249,7 +235,6 @@ def test_the_others_wait_for_a_site_that_restarts_slowly(topology):
     assert check(starting, topology).verdict == "agrees"
 
 
-@COSTLY
 def test_the_usual_simulation_follows_unchanged(capsys):
     def printing():
         model = script(constant)
@@ -270,7 +255,6 @@ def test_the_usual_simulation_follows_unchanged(capsys):
     assert {path.name for path in Path("run").iterdir()} == {"rehearsal.json", *(site.name for site in usual.sites)}
 
 
-@COSTLY
 def test_an_error_without_any_kill_is_raised_as_usual():
     with pytest.raises(ConfigError, match="count"):
         check(partial(script, constant, count=-1))
@@ -299,7 +283,6 @@ def test_the_command_fails_and_names_the_round(capsys):
     assert Counter(Path("starts").read_text().split()) == dict.fromkeys("012", 4 + 1)  # four runs, and one restart
 
 
-@COSTLY
 @pytest.mark.parametrize(("arguments", "verdict", "code"), [("2 kept", "agrees", 0), ("1", "unknown", 2)])
 def test_the_exit_code_and_json_have_the_verdict(capsys, arguments, verdict, code):
     Path("train.py").write_text(FILE)
@@ -307,7 +290,6 @@ def test_the_exit_code_and_json_have_the_verdict(capsys, arguments, verdict, cod
     assert json.loads(capsys.readouterr().out)["restart_check"]["verdict"] == verdict
 
 
-@COSTLY
 def test_the_example_passes(capsys):
     example = Path(p2pfl.__file__).parents[1] / "examples/train.py"
     assert main(["simulate", str(example), "--nodes", "3", "--check-restart", "--", "--rounds", "4"]) == 0

@@ -61,7 +61,6 @@ with p2pfl.Group() as group, multiprocessing.Pool(1) as workers:
 """
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("forks", [True, False])
 def test_members_share_no_state_of_a_library(forks, monkeypatch):
@@ -85,7 +84,6 @@ def test_launch_deals_the_installed_gpus(monkeypatch, tmp_path, capsys):
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] 0", "[1] 1", "[2] 0"]
 
 
-@pytest.mark.costly(but=["own code"])
 @pytest.mark.parametrize(
     ("between", "late"),
     [
@@ -123,7 +121,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.costly
 def test_a_seed_repeats_the_lines_and_decides_the_order_of_the_starts(capsys):
     def lines(**options):
         print(simulate(DRAWING, settings={"world.profile": "wan", "network.loss_every_seconds": 20}, **options))
@@ -134,7 +131,6 @@ def test_a_seed_repeats_the_lines_and_decides_the_order_of_the_starts(capsys):
     assert [line[:3] for line in first[:3]] != [line[:3] for line in lines(seed=3)[:3]]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("mbps", "latency", "seconds"), [(0.5, 20, 3600), (100, 0, 5), full(0.1, 300, 1)])
 def test_a_file_has_the_mean_the_time_and_the_bytes_of_a_function(mbps, latency, seconds):
     options = {"train_seconds": seconds, "settings": {"network.uplink_mbps": mbps, "network.latency_ms": latency}}
@@ -146,7 +142,6 @@ def test_a_file_has_the_mean_the_time_and_the_bytes_of_a_function(mbps, latency,
     assert sent[0] == pytest.approx(sent[1], rel=0.03)
 
 
-@pytest.mark.costly
 def test_torch_gets_the_seed_also_if_a_member_loads_it(capsys):
     simulate("with p2pfl.Group(masked=False):\n    import torch\n    print(torch.initial_seed())", nodes=1)
     p2pfl.simulate(lambda: runpy.run_path("train.py"), nodes=1)
@@ -168,7 +163,6 @@ with p2pfl.Group() as group:
 """
 
 
-@pytest.mark.costly
 def test_so_many_members_compute_at_once_as_the_user_allows(request):
     socket.setdefaulttimeout(5)  # which makes new sockets non-blocking
     request.addfinalizer(lambda: socket.setdefaulttimeout(None))
@@ -191,7 +185,6 @@ finally:
 """
 
 
-@pytest.mark.costly
 def test_an_outage_is_a_real_kill(tmp_path, caplog):
     caplog.set_level(logging.WARNING, "p2pfl.events")
     outcome = simulate(COUNTING, nodes=4, train_seconds=100, settings=outage(tmp_path, "1,150,0", "1,300,1"))
@@ -202,14 +195,12 @@ def test_an_outage_is_a_real_kill(tmp_path, caplog):
     assert "site-1 is gone: the connection ended" in caplog.text
 
 
-@pytest.mark.costly
 def test_a_stall_says_who_waits(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.script.simulation.world._PATIENCE_SECONDS", 10)
     with pytest.raises(Stalled, match="site-0 waits for"):
         simulate(COUNTING, train_seconds=10, settings=outage(tmp_path, "1,15,0", "2,15,0"))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("failure", "kind", "said"),
     [("raise type('Own', (KeyError,), {})(7)", KeyError, "Own: 7"), ("os.kill(os.getpid(), 9)", CourseError, "memory")],
@@ -221,7 +212,6 @@ def test_a_failure_ends_members_that_compute(failure, kind, said):
     assert "site-1" in raised.value.__notes__[0] and set(psutil.Process().children(recursive=True)) <= set(before)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
 def test_no_process_is_left(number, code, ctrl_c):
     os.mkfifo("alive")
@@ -234,7 +224,6 @@ def test_no_process_is_left(number, code, ctrl_c):
         assert command.wait() == code and alive.read() == ""  # it ends when all members and workers have closed it
 
 
-@pytest.mark.costly
 def test_a_terminal_shows_the_progress_on_one_line():
     Path("train.py").write_text(HEAD + COUNTING.replace("seen.append(round.number)", "os.system('sleep 0.3; echo hi')"))
     near, far = pty.openpty()
@@ -252,7 +241,6 @@ def test_a_terminal_shows_the_progress_on_one_line():
     )
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("code", ["data = np.ones(2**24)", "model = np.zeros(2**23)"])
 def test_members_that_seem_not_to_fit_get_one_warning_and_run(code, monkeypatch, caplog):
     monkeypatch.setattr(memory_need, "ram_bytes", lambda: 3 * 2**27)
@@ -261,7 +249,6 @@ def test_members_that_seem_not_to_fit_get_one_warning_and_run(code, monkeypatch,
     assert len([line for line in caplog.messages if "nodes is 3" in line and "memory" in line]) == 1
 
 
-@pytest.mark.costly
 def test_a_low_soft_limit_of_open_files_is_raised():
     script = "with p2pfl.Group() as group: time.sleep(60)"
     with few_open_files(spare=12):
@@ -294,7 +281,6 @@ with p2pfl.Group() as group:
 """
 
 
-@pytest.mark.costly
 def test_shared_files_are_named_in_the_summary_and_the_report(capsys):
     outcome = simulate(FILES, baselines=True, folder="run")
     assert main(["report", "run"]) == main(["report", "run", "--html", "report.html"]) == 0
@@ -303,7 +289,6 @@ def test_shared_files_are_named_in_the_summary_and_the_report(capsys):
         assert "site-1 reads last.npy, which site-1 alone writes" in text and "--train-seconds" in text
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("has_rounds", [True, False])
 def test_equal_updates_are_named(has_rounds):
@@ -317,7 +302,6 @@ def test_equal_updates_are_named(has_rounds):
     assert "note: site-0 and site-2 have sent equal updates" in repr(p2pfl.simulate(function, nodes=6))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("steps", "note"), [(lambda size: 3, "3 optimizer steps, and the sites 9"), (lambda size: 3 // size, "")]
 )

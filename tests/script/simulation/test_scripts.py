@@ -108,7 +108,6 @@ def script(tmp_path, monkeypatch):
     return write
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("function", [blocking, asynchronous])
 def test_a_function_gives_the_model_of_a_hand_written_loop(function):
     outcome = p2pfl.simulate(function, nodes=3)
@@ -137,7 +136,6 @@ def unseeded():
     return first, w.tobytes()
 
 
-@pytest.mark.costly
 def test_a_seed_repeats_a_run_bit_for_bit_also_on_other_threads_and_the_caller_keeps_its_state():
     def run(seed):
         return p2pfl.simulate(unseeded, nodes=3, seed=seed, settings={"world.profile": "wan"})
@@ -155,7 +153,6 @@ def test_a_seed_repeats_a_run_bit_for_bit_also_on_other_threads_and_the_caller_k
     assert len({draw for draws, _ in first.results for draw in draws}) == 9
 
 
-@pytest.mark.costly
 async def test_in_an_event_loop_it_is_awaited_and_can_be_cancelled():
     assert len((await p2pfl.simulate(asynchronous, nodes=3)).results) == 3
     has_begun = threading.Event()
@@ -194,7 +191,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.costly
 def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(script, tmp_path, capsys):
     (tmp_path / "parts").mkdir()
     script("import numpy as np\nw = np.zeros(2)", "parts/state.py")
@@ -210,7 +206,6 @@ def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(scrip
     assert "parts.state" not in sys.modules and signal.getsignal(signal.SIGTERM) is handler
 
 
-@pytest.mark.costly
 def test_groups_with_different_folders_are_different_runs():
     def folds():
         means = []
@@ -231,7 +226,6 @@ def counting(rounds=3, weights=2):
             round.average(weight=1000 * (group.index + 1))
 
 
-@pytest.mark.costly
 def test_the_slowest_member_sets_the_time():
     by_weight = p2pfl.simulate(counting, nodes=3, settings={"devices.examples_per_second": 10})
     assert [site.training_seconds for site in by_weight.sites] == pytest.approx([300, 600, 900])
@@ -348,7 +342,6 @@ def drawing(patience):
     return draws
 
 
-@pytest.mark.costly
 def test_a_killed_script_starts_again_with_its_own_local_state(tmp_path, caplog):
     settings = outage(tmp_path, "1,250,0", "1,400,1")
     waited = p2pfl.simulate(drawing, nodes=4, arguments=[HOUR], train_seconds=100, settings=settings)
@@ -361,7 +354,6 @@ def test_a_killed_script_starts_again_with_its_own_local_state(tmp_path, caplog)
     assert [each["round"] for each in missed.history] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.costly
 def test_a_member_that_returns_too_late_is_named_and_a_lost_majority_stalls(tmp_path):
     settings = outage(tmp_path, "3,150,0", "3,9000,1") | {"may_be_left_out": True}
     late = p2pfl.simulate(counting, nodes=4, train_seconds=100, settings=settings)
@@ -371,7 +363,6 @@ def test_a_member_that_returns_too_late_is_named_and_a_lost_majority_stalls(tmp_
         p2pfl.simulate(counting, nodes=3, train_seconds=100, settings=outage(tmp_path, "1,150,0", "2,150,0"))
 
 
-@pytest.mark.costly
 def test_baselines_are_the_sites_alone_and_all_rows_in_one_place():
     outcome = p2pfl.simulate(lambda: blocking(outliers="skip"), nodes=3, baselines=True)
     alone = sum(loss(by_hand([own], [index]), own) * len(Y[own]) for index, own in enumerate(PARTS)) / 60
@@ -383,7 +374,6 @@ def test_baselines_are_the_sites_alone_and_all_rows_in_one_place():
     assert [last(each.history, "rows") for each in (outcome, *outcome.baselines.values())] == [60, 60, 60]
 
 
-@pytest.mark.costly
 def test_a_site_that_stops_early_alone_counts_on_with_its_last_number():
     def stopping():
         with p2pfl.Group() as group:
@@ -399,7 +389,6 @@ def test_a_site_that_stops_early_alone_counts_on_with_its_last_number():
     assert [(each["round"], each["value"]) for each in alone] == [(1, 10), (2, 28 / 3), (3, 9), (None, 3)]
 
 
-@pytest.mark.costly
 def test_pooled_is_not_shown_if_the_script_reads_one_sites_rows():
     outcome = p2pfl.simulate(lambda: blocking(lambda index, size: PARTS[index], bits=8), nodes=3, baselines=True)
     pooled = outcome.baselines["pooled"]
@@ -442,7 +431,6 @@ def shares_an_unseen_model(shared):
         train(shared, slice(5))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("function", "shared"),
     [
@@ -458,7 +446,6 @@ def test_an_object_that_members_share_is_refused(function, shared):
         p2pfl.simulate(function, nodes=3, arguments=[shared()])
 
 
-@pytest.mark.costly
 def test_frozen_weights_and_constants_may_be_shared_but_a_baseline_leaves_no_trained_model():
     backbone = new_model().requires_grad_(False)
     constant = np.ones(3)
@@ -525,7 +512,6 @@ with p2pfl.Group() as group:
 """
 
 
-@pytest.mark.costly
 def test_an_error_is_shown_once_with_its_member_and_its_own_frames(script, capsys):
     assert main(["simulate", script(FAILING)]) == 1
     said = capsys.readouterr().err
@@ -537,7 +523,6 @@ def test_an_error_is_shown_once_with_its_member_and_its_own_frames(script, capsy
         p2pfl.simulate(lambda: sys.exit(3), nodes=3)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -570,7 +555,6 @@ def test_mistakes_in_python(keywords, said):
         p2pfl.simulate(counting, **keywords)
 
 
-@pytest.mark.costly
 def test_optuna_tunes_a_script():
     optuna = pytest.importorskip("optuna")
 

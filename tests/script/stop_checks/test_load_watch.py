@@ -118,7 +118,6 @@ def test_a_long_round_is_not_taken_for_a_long_step():
     assert warnings_of(sites, partial(Site.train, steps=100), rounds=2)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("has_converged", [False, True])
 @pytest.mark.parametrize("name", COPIES)
 def test_both_cures_end_the_warning(name, has_converged):
@@ -136,7 +135,6 @@ def test_both_cures_end_the_warning(name, has_converged):
         assert not warnings_of(two_sites(make, has_converged=has_converged), train)
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("has_converged", [False, True])
 @pytest.mark.parametrize("name", HEALTHY)
@@ -172,7 +170,6 @@ def watching(model):
     return watch
 
 
-@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # within torch.compile
 def test_a_watched_module_can_be_copied_saved_and_compiled():
     model = nn.Linear(8, 4)
@@ -210,7 +207,6 @@ def test_sparse_gradients_lazy_layers_and_new_sizes_do_no_harm():
     assert watch.end_training() == TrainingFacts(has_hooks=True)
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("form", [lambda model: model, nn.Module.state_dict, lambda model: [*model.parameters()]])

@@ -82,7 +82,6 @@ def sentences(violations: Sequence[Violation]) -> str:
     return "\n".join(map(str, violations))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD, ADPSGD], ids=lambda course: course.name)
 @pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
 def test_where_no_bug_is_planted_all_are_silent(course: Algorithm, faults: tuple[Fault, ...]) -> None:
@@ -211,7 +210,6 @@ class Curious(Server):
         return await super().lead(node)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("bits", [16, 20])
 def test_i4_sees_what_is_not_masked(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not found(secret("I4", bits=bits))
@@ -252,7 +250,6 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
 CRASH = Crash(0.5, 0.9, 1)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["cdp", "ldp", "ddp"])
 def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert "I5" in private(mode).invariants and "I12" not in private(mode).invariants

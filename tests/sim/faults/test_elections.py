@@ -93,7 +93,6 @@ def kills(history: History) -> list[Fault]:
     return [fault for fault in faults if isinstance(fault, Crash | Departure)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("case", "seeds"),
     [
@@ -117,7 +116,6 @@ def test_a_restarted_leader_gives_a_hung_peer_no_new_hour() -> None:
     assert failure is None, "\n".join(failure.lines())
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("down", [None, 0.3])
 @pytest.mark.parametrize(
@@ -138,13 +136,11 @@ def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
     assert len({event.round for _, event in history.of(RoundEnded) if event.participants}) >= 2
 
 
-@pytest.mark.costly
 def test_a_peer_resumes_with_committed_rounds_in_its_journal() -> None:
     violations, history = trial_of().violations(0, [Crash(1.5, 1.6, 2)])
     assert not violations and sorted(history.states) == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.costly
 def test_a_power_failure_that_takes_all_files_of_rounds_loses_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
     crash, lost = SimulatedDisk.crash, []
 
@@ -161,7 +157,6 @@ def test_a_power_failure_that_takes_all_files_of_rounds_loses_no_round(monkeypat
     assert history.models[0].equal(quiet.models[0])
 
 
-@pytest.mark.costly
 def test_a_second_ambush_meets_the_successor() -> None:
     faults = [Ambush(0, 0, "Mask", True), Ambush(1.5, 1.5, "group/reveal", True)]
     violations, history = masked_trial().violations(0, faults)
@@ -169,7 +164,6 @@ def test_a_second_ambush_meets_the_successor() -> None:
     assert [event.seat for entry, event in history.of(LeaderElected) if entry.seat == event.seat] == [0, 1, 2]
 
 
-@pytest.mark.costly
 def test_fuzz_checks_elections_and_ambushes_only_there(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course = 'course = { name = "fedavg", coordinator = "elect", server_trains = true, privacy = "secagg" }\n'
     (tmp_path / "peers.toml").write_text(f"{course}topology.n = 4\n")
@@ -189,7 +183,6 @@ def test_i14_sees_two_commits_of_one_round(monkeypatch: pytest.MonkeyPatch) -> N
     assert "commits another round" in sentences(trial_of("I14", rejoin_seconds=1.0), split)
 
 
-@pytest.mark.costly
 def test_i14_sees_a_round_that_the_named_voters_have_not_signed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consensus, "majority", lambda voters: 1)
     found = sentences(trial_of("I14", is_open=True))
@@ -220,7 +213,6 @@ def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.Monk
     assert "all must be equal" in sentences(trial_of("I1", "I12"))
 
 
-@pytest.mark.costly
 @pytest.mark.usefixtures("slices")
 def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_soon(monkeypatch)
@@ -229,7 +221,6 @@ def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "as masked that is not masked" in sentences(trial_of("I4", **SECRET))
 
 
-@pytest.mark.costly
 def test_i4_sees_an_update_that_is_passed_on_like_a_mean(monkeypatch: pytest.MonkeyPatch) -> None:
     update = Outbox.update
 
@@ -243,7 +234,6 @@ def test_i4_sees_an_update_that_is_passed_on_like_a_mean(monkeypatch: pytest.Mon
     assert "seat 0 has sent an unmasked model" in sentences(trial_of("I4", **SECRET))
 
 
-@pytest.mark.costly
 def test_i11_sees_a_voter_that_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     away, tell_end = Crash(0.5, 5.0, 4), candidate.tell_end
     trial = trial_of("I11", rounds=1, rejoin_seconds=20.0, quorum=0.8)
@@ -252,7 +242,6 @@ def test_i11_sees_a_voter_that_is_left_behind(monkeypatch: pytest.MonkeyPatch) -
     assert "seat 4 has not learned the last round" in sentences(trial, away)
 
 
-@pytest.mark.costly
 def test_i15_sees_shares_of_both_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
     reveal = Client.reveal
 
@@ -264,7 +253,6 @@ def test_i15_sees_shares_of_both_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "both seeds of seat 3 can be recovered" in sentences(trial_of("I15", **SECRET))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["secagg", "threshold"])
 def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader dies when all have revealed, and the others add the same updates again."""

@@ -90,7 +90,6 @@ def settled() -> Iterator[None]:
         yield
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [3, full(SEEDS)])
 @pytest.mark.parametrize("case", CASES)
 def test_what_must_hold_holds_whatever_goes_wrong(case: str, seeds: int) -> None:
@@ -99,7 +98,6 @@ def test_what_must_hold_holds_whatever_goes_wrong(case: str, seeds: int) -> None
             pytest.fail(f"P2PFL_SEED={seed} on {trial(case).topology!r}\n" + "\n".join(failure.lines()))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("what", REGRESSIONS)
 def test_what_was_found_once_stays_mended(what: str) -> None:
     case, seed, faults = REGRESSIONS[what]
@@ -165,7 +163,6 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
         return history, end.begun, loop.steps
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("stride", [7, full(1)])
 @pytest.mark.parametrize(

@@ -48,7 +48,6 @@ def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
     return found - {"I3", "I7", "I8", "I11", "I16", "I17", "I18", "I19", "I20"}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])
 @pytest.mark.parametrize("name", OF_ROWS)
 def test_an_algorithm_keeps_its_invariants(name: str, seeds: int) -> None:

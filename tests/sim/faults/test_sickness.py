@@ -63,7 +63,6 @@ def survived(fault: Fault, **settings: Any) -> History:
     return history
 
 
-@pytest.mark.costly
 def test_each_kind_is_drawn_at_leaders_and_followers_and_some_last() -> None:
     trial = unchanged()
     faults = [fault for seed in range(300) for fault in schedule(seed, trial.ground, trial.bears)]
@@ -91,14 +90,12 @@ def test_a_crawling_client_holds_a_round_up() -> None:
     assert [(entry.seconds > 40, event.participants) for entry, event in history.of(RoundEnded)] == [(True, 4)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, SECRET], ids=["plain", "masked"])
 def test_a_wrong_adder_is_named(settings: dict[str, object]) -> None:
     history = survived(Sick(0, LASTING_SECONDS, 2, "slice"), **settings)
     assert {event.seat for _, event in history.of(SliceWrong)} == {2}
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("settings", [{}, SECRET], ids=["plain", "masked"])
@@ -109,14 +106,12 @@ def test_the_others_finish_while_a_disk_has_room_only_for_votes(settings: dict[s
     assert [entry.seat for entry, _ in history.of(LeaderCannotSave)] == [0] * (seat == 0)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("settings", [{}, FIXED], ids=["elected", "fixed"])
 def test_a_host_resumes_through_its_enrolment(settings: dict[str, object]) -> None:
     history = survived(HostRestart(1.5, 1.6, 0), **settings)
     assert len(history.models) == 5 and not history.abstaining
 
 
-@pytest.mark.costly
 def test_a_voter_without_its_folder_asks_for_a_seat_and_abstains() -> None:
     history = survived(LostFolder(0.9, 1.0, 2))  # within the first round; later, it would abstain to the end
     assert [entry.seat for entry, sent in history.of(Sent) if sent.tag == Join.tag][4:] == [2]
@@ -141,14 +136,12 @@ FOUND: dict[str, tuple[int, list[Fault]]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("what", FOUND)
 def test_what_seeds_have_found_stays_mended(what: str) -> None:
     violations, _ = unchanged(privacy="secagg+consistency").violations(*FOUND[what])
     assert not violations, "\n".join(map(str, violations))
 
 
-@pytest.mark.costly
 def test_a_run_of_hosts_can_be_repeated_also_if_its_threads_are_slower(monkeypatch: pytest.MonkeyPatch) -> None:
     def timeline() -> list[tuple[float, str]]:
         history = hosted(rounds=2).run(0, [LostFolder(0.2, 0.4, 0)])

@@ -59,7 +59,6 @@ def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
     assert any(each.invariant == "I16" and "accuses seat 6" in str(each) for each in violations)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "seeds"),
     [*((name, range(8, 10)) for name in OPENING), *(full(name, range(60)) for name in OPENING)],
@@ -72,7 +71,6 @@ def test_invariants_hold_while_nodes_come_and_go(name, seeds):
             assert failure is None, "\n".join(failure.lines())
 
 
-@pytest.mark.costly
 def test_fuzz_takes_turnover_only_for_an_open_course(tmp_path, capsys):
     (tmp_path / "open.toml").write_text('course.name = "dpsgd"\ntopology = { open = true, n = 5 }\n')
     assert fuzz_command([str(tmp_path / "open.toml"), "--seeds", "1", "--faults", "join,leave,remove"]) == 0

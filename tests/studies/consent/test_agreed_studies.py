@@ -60,7 +60,6 @@ async def restart(sites: MemorySites) -> None:
     await asyncio.sleep(30)
 
 
-@pytest.mark.costly
 async def test_one_approval_at_each_site_releases_the_questions_of_a_study(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         study = await proposed(sites)
@@ -103,7 +102,6 @@ async def test_the_approval_of_a_job_is_none_of_its_study(tmp_path: Path) -> Non
             await sites["north"].approve(study)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "tables",
     [
@@ -123,7 +121,6 @@ async def test_a_question_outside_the_study_needs_its_own_approval(tmp_path: Pat
         assert await waiting(sites) == [job.id] and "outside" in job.waits_for["north"]
 
 
-@pytest.mark.costly
 async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"ben": None}) as sites:
         study = await agreed(sites, until=sites.now() + 200)
@@ -141,7 +138,6 @@ async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path)
         assert await proposed(sites) != study
 
 
-@pytest.mark.costly
 async def test_small_differences_and_corrections_go_into_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -170,7 +166,6 @@ async def test_small_differences_and_corrections_go_into_the_log(
     assert all(each in shown for each in ("Age and illness", "n >= 53", "1 person:", first.id[:8], "trust in anna"))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("how", ["site", "submitter", "time"])
 async def test_the_end_of_a_study_ends_its_open_jobs(tmp_path: Path, how: str) -> None:
     async with in_memory(tmp_path) as sites:
@@ -225,7 +220,6 @@ async def test_a_study_spares_the_second_asking_for_rare_values(tmp_path: Path) 
         assert (await asked(sites, BOTH, await agreed(sites))).state == "done"
 
 
-@pytest.mark.costly
 async def test_a_study_is_the_consent_to_answers_without_a_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"west": patients(5)}) as sites:
         study = await proposed(sites, "")
@@ -236,7 +230,6 @@ async def test_a_study_is_the_consent_to_answers_without_a_site(tmp_path: Path) 
         assert (await sites["anna"].wait(job, 60)).state == "done"
 
 
-@pytest.mark.costly
 async def test_only_a_site_itself_approves_a_study(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         study, east = await proposed(sites), sites["east"]
@@ -284,7 +277,6 @@ async def test_a_mistake_in_a_proposal_is_named(tmp_path: Path) -> None:
                 await proposed(sites, **given)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_waits_once(

@@ -31,7 +31,6 @@ async def set_budgets(sites: MemorySites) -> None:
         await sites.configure(name, policy=BUDGET)
 
 
-@pytest.mark.costly
 async def test_without_a_budget_no_noise_replaces_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.configure("south", policy="single_rows = true")  # that is only about the site that adds
@@ -55,7 +54,6 @@ async def test_a_study_covers_neither_weak_noise_nor_the_askers_min_rows(tmp_pat
         assert json.loads(await sites["anna"].result(view.id))["min_rows"] == 10
 
 
-@pytest.mark.costly
 async def test_within_a_budget_anyone_gets_an_answer(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.start("ben", personal=False)
@@ -83,7 +81,6 @@ async def test_only_a_budget_lets_the_submitter_add_the_sums(tmp_path: Path) -> 
         assert [*view.waits_for] == ["south"] and "submitter_may_lead" in await objections(sites, "south", view)
 
 
-@pytest.mark.costly
 async def test_another_spelling_is_free_and_fresh_noise_is_not(tmp_path: Path) -> None:
     def spelt(formula: str, where: str, **more: int) -> dict[str, Any]:
         course = {"name": "glm", "formula": formula}

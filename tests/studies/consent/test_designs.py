@@ -55,7 +55,6 @@ async def objections(sites, job):
     return {name: " ".join(view.objections) for name, view in views.items() if view.needs_approval}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "tables",
     [
@@ -74,7 +73,6 @@ async def test_an_exact_fit_waits_within_a_study(tmp_path, tables):
         assert "fits 1 person of" in (await objections(sites, job))["east"]
 
 
-@pytest.mark.costly
 async def test_a_paused_job_survives_restarts_counts_persons_and_goes_on(tmp_path):
     async with in_memory(tmp_path, frames(visits=3)) as sites:
         for name in SITES:
@@ -96,7 +94,6 @@ async def test_a_person_can_refuse_a_paused_job(tmp_path):
         assert (await sites["anna"].wait(job.id, 20)).state == "refused"
 
 
-@pytest.mark.costly
 async def test_the_rows_of_other_sites_hide_a_rare_category_unless_a_site_tells_its_own_fit(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         assert (await sites.ask(course(formula="kg ~ ward + age"))).state == "done"
@@ -111,7 +108,6 @@ async def test_the_rows_of_other_sites_hide_a_rare_category_unless_a_site_tells_
         assert list(await objections(sites, job)) == ["east"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "tables",
     [
@@ -135,7 +131,6 @@ async def test_own_estimates_in_disguise_need_a_study(tmp_path, tables):
         assert job.state == "done", job.reason
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     "series",
@@ -160,7 +155,6 @@ async def test_answers_that_fit_a_row_together_are_logged_or_wait(tmp_path, seri
             assert "with earlier answers" in (await objections(sites, job))["east"]
 
 
-@pytest.mark.costly
 async def test_an_approval_of_a_few_rows_covers_no_other_person_whom_the_design_shows(tmp_path):
     first, second, last = (f"I(kg * {kink}) ~ 1" for kink in KINKS.values())
     async with in_memory(tmp_path, frames()) as sites:
@@ -173,7 +167,6 @@ async def test_an_approval_of_a_few_rows_covers_no_other_person_whom_the_design_
         assert list(await objections(sites, job)) == ["east"]  # at the others, it shows only day 2
 
 
-@pytest.mark.costly
 async def test_the_terms_of_a_design_are_compared_with_the_rows_of_earlier_jobs(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         study = await approved_study(sites)
@@ -182,7 +175,6 @@ async def test_the_terms_of_a_design_are_compared_with_the_rows_of_earlier_jobs(
         assert [each.earlier for each in sites["east"].store.records[job.id].stored.logged if each.earlier]
 
 
-@pytest.mark.costly
 async def test_a_job_is_compared_with_the_terms_of_earlier_designs(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         assert (await sites.ask(course(formula="kg ~ sex * ill"))).state == "done"
@@ -190,7 +182,6 @@ async def test_a_job_is_compared_with_the_terms_of_earlier_designs(tmp_path):
         assert "the job's rows and those of an earlier job" in (await objections(sites, job))["east"]
 
 
-@pytest.mark.costly
 async def test_a_site_without_min_rows_holds_no_exact_fit(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         await sites.configure("east", policy="min_rows = 1\nsite_statistics = true")
@@ -200,7 +191,6 @@ async def test_a_site_without_min_rows_holds_no_exact_fit(tmp_path):
         assert "east" not in await objections(sites, job)
 
 
-@pytest.mark.costly
 async def test_two_categories_that_are_rare_at_one_site_are_no_small_difference(tmp_path):
     own = frames()
     for name in SITES:
@@ -210,7 +200,6 @@ async def test_two_categories_that_are_rare_at_one_site_are_no_small_difference(
             assert (await sites.ask(course(formula=f"kg ~ {column}"))).state == "done"
 
 
-@pytest.mark.costly
 async def test_too_much_work_is_refused_with_a_cure(tmp_path, monkeypatch):
     async with in_memory(tmp_path) as sites:
         derive = {f"d{at}": "kg" + "+1" * 100 for at in range(60)}

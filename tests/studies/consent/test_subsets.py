@@ -55,7 +55,6 @@ async def approved(sites: MemorySites, view: JobView) -> JobView:
     return await sites["anna"].wait(view.id, 20)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("rows", "where", "cause"),
     [
@@ -82,7 +81,6 @@ async def test_a_site_stands_aside(tmp_path: Path, rows: pl.DataFrame, where: st
         assert not sites["acre"].store.records[view.id].result_file.exists()
 
 
-@pytest.mark.costly
 async def test_a_result_names_its_origin(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames(acre=with_kg_in(2))) as sites:
         first = await sites["anna"].submit(FORMULA | {"data": {"where": "age > 10"}}, "heart")
@@ -96,7 +94,6 @@ async def test_a_result_names_its_origin(tmp_path: Path) -> None:
         assert "age > 10" in text and "north (version 1)" in text and "acre is left out" in text
 
 
-@pytest.mark.costly
 async def test_the_question_goes_on_when_its_submitter_returns(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames(acre=with_kg_in(2), west=with_kg_in(0, 4))) as sites:
         await sites.stop("acre")
@@ -110,7 +107,6 @@ async def test_the_question_goes_on_when_its_submitter_returns(tmp_path: Path) -
         assert (view.state, view.left_out.keys()) == ("done", {"acre", "west"})
 
 
-@pytest.mark.costly
 async def test_too_few_sites_get_a_cure_that_works(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames(acre=with_kg_in(2), north=with_kg_in(0, 1))) as sites:
         for question in (FORMULA, MEANS):  # two sites are not hidden by four masks, even in one column
@@ -122,7 +118,6 @@ async def test_too_few_sites_get_a_cure_that_works(tmp_path: Path) -> None:
                 await ask(sites, GLM, *at)
 
 
-@pytest.mark.costly
 async def test_under_noise_no_row_decides_who_stands_aside(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames(acre=patients(3).with_columns(age=1))) as sites:
         for name in ("acre", *SITES):
@@ -132,7 +127,6 @@ async def test_under_noise_no_row_decides_who_stands_aside(tmp_path: Path) -> No
         assert json.loads(await sites["anna"].result(view.id))["origin"]["sites_with_rows"] is None
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("order", [((), SITES), full((SITES, ()))])
 async def test_a_site_consents_in_either_order(tmp_path: Path, order: tuple[tuple[str, ...], ...]) -> None:
     async with in_memory(tmp_path, frames()) as sites:
@@ -147,7 +141,6 @@ async def test_a_site_consents_in_either_order(tmp_path: Path, order: tuple[tupl
         assert (await sites["anna"].wait(view.id, 20)).state == "refused"
 
 
-@pytest.mark.costly
 async def test_an_offline_site_is_awaited_only_if_it_has_taken_part(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         await sites.stop("acre")
@@ -163,7 +156,6 @@ async def test_an_offline_site_is_awaited_only_if_it_has_taken_part(tmp_path: Pa
         assert (await approved(sites, view)).state == "done"
 
 
-@pytest.mark.costly
 async def test_a_submitter_cannot_pass_over_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         await ask(sites, GLM)
@@ -173,7 +165,6 @@ async def test_a_submitter_cannot_pass_over_a_site(tmp_path: Path, monkeypatch: 
         assert view.state == "refused" and "acre" in view.reason
 
 
-@pytest.mark.costly
 async def test_a_chain_needs_the_site_that_is_never_left_out(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         await ask(sites, GLM)
@@ -201,7 +192,6 @@ def test_exposed_sites(sites: str, answered: list[str], exposed: str) -> None:
     assert exposed_sites(frozenset(sites), [*map(frozenset, answered)]) == set(exposed)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("order", [((), SITES), (SITES, ())])
 async def test_no_difference_shows_a_small_group(tmp_path: Path, order: tuple[tuple[str, ...], ...]) -> None:
     def by_sex(*columns: str) -> dict[str, Any]:
@@ -218,7 +208,6 @@ async def test_no_difference_shows_a_small_group(tmp_path: Path, order: tuple[tu
             assert (view.state, view.sites) == ("done", SITES)
 
 
-@pytest.mark.costly
 async def test_an_approved_study_is_consent(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         study = await sites["anna"].calls["propose"]("heart", "leave one out")
@@ -240,7 +229,6 @@ async def test_an_approved_study_is_consent(tmp_path: Path) -> None:
         assert (await ask(sites, GLM | {"seed": 2}, *SITES, study=study)).waits_for == {"acre": "is offline"}
 
 
-@pytest.mark.costly
 async def test_a_site_that_no_longer_serves_is_protected_by_the_others(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         await ask(sites, GLM)
@@ -254,7 +242,6 @@ async def test_a_site_that_no_longer_serves_is_protected_by_the_others(tmp_path:
         assert (await ask(sites, FORMULA)).state == "done"
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("listed", [{}, {"categories": {"sex": ["f", "m"]}}])
 @pytest.mark.parametrize("women", [0, 2])
@@ -269,7 +256,6 @@ async def test_a_category_of_two_sites_needs_consent(tmp_path: Path, women: int,
         assert answer["origin"]["lone_columns"] == ([] if women else ["sex"])
 
 
-@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_chooses_sites(tmp_path: Path, monkeypatch: Any, capsys: Any, caplog: Any) -> None:

@@ -72,7 +72,6 @@ def with_cell(rows: pl.DataFrame, row: int, name: str, text: str) -> pl.DataFram
     return rows
 
 
-@pytest.mark.costly
 def test_an_unreadable_cell_is_told_and_stops_only_questions_that_read_it(tmp_path: Path) -> None:
     site = Site(tmp_path, with_cell(ROWS, 7, "lab", "about 2"))
     assert "line 9, column 'lab' is 'about 2'" in site.restart()
@@ -99,7 +98,6 @@ def test_no_job_parses_a_column_again(tmp_path: Path, monkeypatch: pytest.Monkey
     assert site.column("kg").cells is first.cells
 
 
-@pytest.mark.costly
 def test_a_site_corrects_its_dictionary(tmp_path: Path) -> None:
     site = Site(tmp_path, with_cell(ROWS, 0, "kg", "-99").with_columns(arm=pl.int_range(200) % 2, id=pl.int_range(200)))
     site.correct("kg", '{ type = "number", unit = "kg", missing_values = [-99] }')
@@ -115,7 +113,6 @@ def test_a_site_corrects_its_dictionary(tmp_path: Path) -> None:
         site.restart()
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     "entry", ['{ type = "numbr" }', '{ type = "number", units = "kg" }', '{ type = "date", levels = ["a"] }', "3"]
@@ -127,7 +124,6 @@ def test_a_mistake_in_the_dictionary_names_its_column(tmp_path: Path, entry: str
     assert site.data.version == 1
 
 
-@pytest.mark.costly
 def test_no_cell_changes_the_kind_of_a_column(tmp_path: Path) -> None:
     rows = ROWS.with_columns(test=pl.Series(["negative", *[None] * 199]))
     site = Site(tmp_path, rows)
@@ -136,7 +132,6 @@ def test_no_cell_changes_the_kind_of_a_column(tmp_path: Path) -> None:
     assert "line 3, column 'test'" in told
 
 
-@pytest.mark.costly
 def test_a_file_that_does_not_fit_the_dictionary_is_not_published(tmp_path: Path) -> None:
     site = Site(tmp_path)
     with pytest.raises(ConfigError, match=r"column 'kg'.*decimal"):
@@ -148,7 +143,6 @@ def test_a_file_that_does_not_fit_the_dictionary_is_not_published(tmp_path: Path
     assert "0 rows added, 0 removed, and 0 changed" in site.publish()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("data", "setting"),
     [
@@ -185,7 +179,6 @@ def test_a_training_reads_by_the_dictionary(tmp_path: Path, uses: Any) -> None:
     assert (len(table.x), {*table.features}) == (199, {"kg", "arm=placebo", "arm=drug", "ward=0", "ward=1"})
 
 
-@pytest.mark.costly
 def test_saving_again_changes_no_row(tmp_path: Path) -> None:
     site = Site(tmp_path)
     other = ROWS.reverse().select(ROWS.columns[::-1]).cast({"age": pl.Float64})
@@ -196,7 +189,6 @@ def test_saving_again_changes_no_row(tmp_path: Path) -> None:
     assert "0 rows added, 0 removed, and 0 changed" in site.publish()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("policy", ["", 'person = "row"'])
 def test_columns_that_change_in_all_rows_hide_no_withdrawal(tmp_path: Path, policy: str) -> None:
     site = Site(tmp_path, ROWS.with_row_index("row").with_columns(exported=pl.lit("May")), policy)
@@ -227,7 +219,6 @@ def test_a_new_name_hides_no_correction(tmp_path: Path, renamed: list[str]) -> N
     assert site.waits(f"{site.data.offer().columns[3]} ~ kg_new")
 
 
-@pytest.mark.costly
 def test_a_change_of_the_dictionary_is_a_change_of_the_data(tmp_path: Path) -> None:
     site = Site(tmp_path, with_cell(ROWS, 0, "kg", "-99"))
     assert not site.waits("ill ~ kg")
@@ -249,7 +240,6 @@ def test_a_stored_site_gets_its_dictionary_and_keeps_its_record(tmp_path: Path) 
     assert site.waits("ill ~ kg")
 
 
-@pytest.mark.costly
 async def test_a_patient_who_withdraws_leaves_no_trace(tmp_path: Path) -> None:
     rows = with_cell(with_cell(patients(1), 0, "kg", "Mrs Smith"), 0, "sex", "rare-value")
     async with in_memory(tmp_path, usual_frames() | {"north": rows}) as sites:

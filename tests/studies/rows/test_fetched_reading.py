@@ -21,7 +21,6 @@ sex = {type = "category", levels = ["f", "m"], codes = [1, 2]}
 """
 
 
-@pytest.mark.costly
 async def test_a_site_predicts_with_its_units_and_codes_at_the_time_of_the_job(tmp_path: Path) -> None:
     rows = patients(2).with_columns(kg=pl.when(pl.int_range(200) >= 20).then("kg"))
     own = rows.with_columns((pl.col("kg") * 2).fill_null(-1), pl.col("sex").replace({"f": "1", "m": "2"}))

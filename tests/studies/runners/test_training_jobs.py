@@ -115,7 +115,6 @@ def assert_one_model(sites: Processes, job: str) -> Path:
     return runs["anna"]
 
 
-@pytest.mark.costly
 @real
 @preloaded
 @pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
@@ -148,7 +147,6 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
     ]
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
@@ -165,7 +163,6 @@ def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
         assert {client.job(long).state for client in sites.values()} == {"cancelled"}
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_values(tmp_path: Path) -> None:
@@ -189,7 +186,6 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
             sites["anna"].fetch(job, tmp_path / "anna" / job)
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_path: Path) -> None:
@@ -207,7 +203,6 @@ def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_p
             assert len(next((tmp_path / name).rglob("data-cardio.ledger")).read_text().splitlines()) == 3
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
@@ -218,7 +213,6 @@ def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
         sites.until(lambda: not children(sites, *SITES))
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
@@ -232,7 +226,6 @@ def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
         assert [rounds(sites, name, job)[-1]["participants"] for name in SITES] == [3, 3, 3]
 
 
-@pytest.mark.costly
 @real
 @preloaded
 def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) -> None:
@@ -254,7 +247,6 @@ async def test_no_approval_allows_code(tmp_path: Path) -> None:
         assert any(["model.name" in "".join((await sites[name].job(view.id)).objections) for name in SITES])
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "field"),
     [

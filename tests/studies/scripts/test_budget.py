@@ -9,7 +9,7 @@ from opacus.accountants import PRVAccountant
 from tests.studies.kit import SITES
 from tests.studies.scripts.kit import ScriptSites
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 BUDGETS = {"east": 9.0, "north": 4.0, "south": 9.0}
 
 

@@ -112,7 +112,6 @@ async def test_a_warning_with_a_path_stays_at_its_site(tmp_path):
         assert b"oncology" not in (tmp_path / PUBLISHED / file).read_bytes(), file
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("word", "wrong_round", "count"), [("large_update", 0, 1), ("large_update", 0, 3), ("mixed_masks", 1, 3)]
 )

@@ -17,7 +17,7 @@ from p2pfl.studies.trainings.plan import UNPRUNED
 from tests.studies.kit import SITES
 from tests.studies.scripts.kit import ScriptSites, list_script
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("disk")]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("disk")]
 MODEL_BYTES = 400_000
 SCRIPT = """
 import pathlib, time

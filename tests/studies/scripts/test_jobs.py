@@ -45,7 +45,6 @@ def test_an_analyst_sweeps_follows_and_compares(sites, tmp_path):
     assert not any("WARNING" in sites.log(name, second.name) for name in SITES)
 
 
-@pytest.mark.costly
 @pytest.mark.xdist_group("script sites")
 def test_a_site_reboots_within_a_run_while_the_analyst_sees_the_curve_and_its_name(sites):
     job = sites.held("north", "fold0-2")
@@ -56,7 +55,6 @@ def test_a_site_reboots_within_a_run_while_the_analyst_sees_the_curve_and_its_na
     check_run(sites.fetched(job), 0.1)
 
 
-@pytest.mark.costly
 @pytest.mark.xdist_group("script sites")
 @pytest.mark.parametrize("place", ["fold0-end", "fold1-1", "fold1-end", "saving"])
 def test_a_script_with_two_runs_that_is_killed_ends_like_the_others(sites, place):
@@ -72,7 +70,6 @@ def test_a_script_with_two_runs_that_is_killed_ends_like_the_others(sites, place
     assert not any(word in sites.log(name, job) for name in SITES for word in ("gone=", "seat-"))
 
 
-@pytest.mark.costly
 @pytest.mark.xdist_group("script sites")
 def test_a_traceback_stays_at_its_site(sites):
     job = sites["anna"].submit_script("fit", ["--fail"])
@@ -94,7 +91,6 @@ class ConsentingSites(ScriptSites):
         list_script(folder, f"{APPROVED}\nmay_be_left_out = true")
 
 
-@pytest.mark.costly
 def test_a_warning_reaches_the_submitter_and_the_result(tmp_path):
     with ConsentingSites(tmp_path, (*SITES, "west")) as sites:
         (tmp_path / "west" / "break").touch()
@@ -104,7 +100,6 @@ def test_a_warning_reaches_the_submitter_and_the_result(tmp_path):
     assert warning in fetched_script(tmp_path / "anna" / printed.rpartition("run folder ")[2]).warnings
 
 
-@pytest.mark.costly
 def test_a_break_ends_no_job_that_has_enough_sites_and_hangs_none(tmp_path):
     names = (*SITES, "west")
     with ConsentingSites(tmp_path, names) as sites:

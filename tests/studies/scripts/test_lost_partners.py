@@ -71,7 +71,7 @@ async def jobs_of_four(home, monkeypatch):
         yield jobs
 
 
-@pytest.mark.parametrize("lost_in", [1, pytest.param(0, marks=pytest.mark.costly)])
+@pytest.mark.parametrize("lost_in", [1, 0])
 async def test_a_second_job_that_loses_another_site_waits_for_consent(tmp_path, monkeypatch, caplog, lost_in):
     caplog.set_level("INFO", "p2pfl.events")
     async with jobs_of_four(tmp_path, monkeypatch) as jobs:
@@ -87,7 +87,6 @@ async def test_a_second_job_that_loses_another_site_waits_for_consent(tmp_path, 
         assert jobs.lists[-1] == {A, B, C} and isolated(jobs.lists) == {A, B}
 
 
-@pytest.mark.costly
 async def test_a_job_without_a_site_asks_those_that_an_earlier_loss_would_isolate(tmp_path, monkeypatch):
     async with jobs_of_four(tmp_path, monkeypatch) as jobs:
         await jobs.run(lost=(C, 1))
@@ -100,7 +99,6 @@ async def test_a_job_without_a_site_asks_those_that_an_earlier_loss_would_isolat
         assert await jobs.run() == [{*ALL}] * 3  # a job that loses nobody needs no further consent
 
 
-@pytest.mark.costly
 async def test_a_loss_counts_against_the_sites_of_an_earlier_job(tmp_path, monkeypatch):
     async with jobs_of_four(tmp_path, monkeypatch) as jobs:
         assert await jobs.run(at=(A, B, D)) == [{A, B, D}] * 3

@@ -40,7 +40,6 @@ def digest_at(sites, name):
     return view.offers[0].digest
 
 
-@pytest.mark.costly
 def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(sites, capsys):
     began = time.time()
     first_site = next(view.name for view in sites["anna"].sites() if not view.is_own)
@@ -82,7 +81,6 @@ def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(s
         sites["anna"].continue_job(job.id)
 
 
-@pytest.mark.costly
 def test_the_submitter_sees_who_holds_up_a_round_and_who_has_no_slot_and_may_cancel(sites):
     job = sites.held("north", "fold0-2")
     sites.until(lambda: sites["anna"].job(job).waits_for == {"north": "holds up round 3"})
@@ -107,7 +105,6 @@ def test_a_site_that_withdraws_leaves_no_model_and_no_job_to_continue(sites):
         sites["anna"].continue_job(job)
 
 
-@pytest.mark.costly
 def test_a_job_without_a_mean_gives_no_sites_first_weights(sites):
     job = sites.held("north", "fold0-0")
     sites["anna"].cancel(job)
@@ -115,7 +112,6 @@ def test_a_job_without_a_mean_gives_no_sites_first_weights(sites):
         sites["anna"].fetch(job, sites.home / "anna" / "early")
 
 
-@pytest.mark.costly
 def test_a_script_that_the_system_kills_is_called_killed(sites):
     (sites.home / "south" / "kill-1").touch()
     job = sites["anna"].wait(sites["anna"].submit_script("fit"), 200)
@@ -124,7 +120,6 @@ def test_a_script_that_the_system_kills_is_called_killed(sites):
         assert "killed" in words and "memory" in words
 
 
-@pytest.mark.costly
 def test_an_update_that_would_ruin_the_model_stops_the_job_and_the_submitter_learns_where(sites):
     (sites.home / "south" / "spoil-2").touch()
     job = sites["anna"].wait(sites["anna"].submit_script("fit"), 200)

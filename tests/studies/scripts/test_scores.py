@@ -8,7 +8,7 @@ import p2pfl
 from p2pfl.course.runs.fetched_scripts import fetched_script
 from tests.studies.scripts.kit import ScriptSites
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 SCRIPT = """
 import sys
 import numpy as np

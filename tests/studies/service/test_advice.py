@@ -22,7 +22,6 @@ pytestmark = pytest.mark.slow
 BY_SEX = {"course": {"name": "statistics", "by": "sex"}, "data": {"use": ["age"]}}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("at", [(), full(SITES)])
 async def test_a_job_that_waits_for_a_removed_site_ends_and_can_be_asked_again(tmp_path, at):
     async with in_memory(tmp_path, frames()) as sites:
@@ -40,7 +39,6 @@ async def test_a_job_that_waits_for_a_removed_site_ends_and_can_be_asked_again(t
         assert (await ask(sites, BY_SEX, *at, study=study)).state == "done"
 
 
-@pytest.mark.costly
 async def test_a_service_that_has_just_started_does_not_find_such_a_job_again(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         await ask(sites, GLM)
@@ -84,7 +82,6 @@ async def test_a_site_is_told_what_runs_without_the_study(tmp_path, monkeypatch,
     assert "still run" in shown and "`submitters`" in shown
 
 
-@pytest.mark.costly
 async def test_the_log_has_one_short_line_for_each_question(tmp_path):
     async with in_memory(tmp_path, NUMBERED) as sites:
         study = await agreed(sites)

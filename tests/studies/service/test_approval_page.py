@@ -23,7 +23,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 MARKUP = "</pre><img src=x><script>document.title=1</script>"
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*SERVICE)
 def test_a_person_refuses_one_job_and_approves_another(tmp_path):
     tables = {"course": {"name": "glm", "by_site": True}, "data": {"label": "ill"}}

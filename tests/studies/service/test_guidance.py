@@ -23,7 +23,6 @@ RARE = {  # a and b meet in one row of each site
 BOTH = {"course": {"name": "glm", "formula": "ill ~ a + b"}}
 
 
-@pytest.mark.costly
 async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         assert ASK_AGAIN in (await sites.ask(BOTH)).reason
@@ -37,7 +36,6 @@ async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
         assert ASK_AGAIN in (await sites.ask(BOTH | {"seed": 1})).reason
 
 
-@pytest.mark.costly
 async def test_a_restart_lifts_no_rule(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         await sites.configure("north", policy="single_rows = true")
@@ -79,7 +77,6 @@ async def test_a_submitter_can_tell_its_mistakes_apart(tmp_path):
         assert "is left" in (await sites.ask(NOISY)).reason
 
 
-@pytest.mark.costly
 def test_table_one_counts_a_coded_column():
     found = p2pfl.study(data=FRAMES).table_one("sex", ["C(ill)", "age"])
     counts = pl.concat(FRAMES).group_by("sex").agg(yes=pl.sum("ill"), no=(1 - pl.col("ill")).sum()).drop("sex")

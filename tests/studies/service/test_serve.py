@@ -51,7 +51,6 @@ def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None
     assert not [name for name in sites if "Traceback" in (home / name / "log.txt").read_text()]
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*SERVICE)
 def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
     with Processes(tmp_path, dict.fromkeys(list(usual_frames())[:3])) as sites:
@@ -76,7 +75,6 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
         sites.until(lambda: {v.name for v in sites["ben"].sites() if v.is_online} == {"ben", "north", "south"})
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*SERVICE)
 def test_a_new_federation_outlives_its_founder(tmp_path: Path) -> None:
     def online(name: str) -> set[str]:
@@ -111,7 +109,6 @@ def test_without_a_service_the_client_names_the_command(tmp_path: Path) -> None:
         SiteClient(tmp_path).jobs()
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*SERVICE)
 def test_sites_without_any_port_meet_at_a_relay(tmp_path: Path) -> None:
     sites, address = Processes(tmp_path), f"127.0.0.1:{free_port()}"

@@ -78,7 +78,6 @@ async def altered(sites: MemorySites, by: str, tables: dict[str, Any], /, **chan
     return await sites[by].wait(record.id, 20)
 
 
-@pytest.mark.costly
 async def test_two_submitters_get_the_pooled_fit_and_no_sums(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         jobs = {name: await sites[name].submit(GLM, "heart") for name in ("anna", "east")}
@@ -108,7 +107,6 @@ async def test_finished_jobs_never_start_again(tmp_path: Path) -> None:
         assert [sent(sites, name, view.id) for name in SITES] == before
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("lost", [["east"], ["north"], [*SITES, "anna"]])
 async def test_a_restart_loses_no_job(tmp_path: Path, lost: list[str]) -> None:
     async with in_memory(tmp_path) as sites:
@@ -125,7 +123,6 @@ def charges(sites: MemorySites) -> list[int]:
     return [len((sites.home / n / "ledgers/examples-default.ledger").read_bytes().splitlines()) for n in SITES]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("lost", ["east", "north"])
 async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path: Path, lost: str) -> None:
     async def left() -> float:
@@ -209,7 +206,6 @@ async def test_the_submitter_may_leave_until_after_the_expiry(tmp_path: Path) ->
         assert (await (await sites.start("anna")).wait(view.id, 60)).state == "done"
 
 
-@pytest.mark.costly
 async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         for step in range(8):
@@ -220,7 +216,6 @@ async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
             assert not any(each.tables.contributors for each in sites.values())
 
 
-@pytest.mark.costly
 async def test_single_rows_wait_for_a_person_unless_they_are_allowed(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.configure("south", policy="single_rows = true")
@@ -251,7 +246,6 @@ async def test_plain_sums_and_a_submitter_that_adds_need_a_person(tmp_path: Path
         assert await objections(sites, "north", view) == ["submitter_may_lead"]
 
 
-@pytest.mark.costly
 async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.ask(GLM)
@@ -276,7 +270,6 @@ async def test_invented_sites_do_not_count(tmp_path: Path) -> None:
         assert view.state == "refused" and "partners" in view.reason and not sent(sites, "north", view.id)
 
 
-@pytest.mark.costly
 async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.studies.consent.review._DAY_SECONDS", 100)
     async with in_memory(tmp_path) as sites:
@@ -289,7 +282,6 @@ async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.M
         assert (await sites.ask(GLM | {"seed": 1})).state == "done"
 
 
-@pytest.mark.costly
 async def test_jobs_read_the_frozen_copy_until_it_is_published(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 60)])
@@ -312,7 +304,6 @@ def with_a_heavy_patient() -> pl.DataFrame:
     return pl.concat([patients(1), patients(8, 1).with_columns(kg=150.0)])
 
 
-@pytest.mark.costly
 async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         both = [await sites[by].submit(up_to(kg), "heart") for by, kg in (("anna", 140), ("south", 160))]
@@ -324,7 +315,6 @@ async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) 
         assert (await sites["north"].wait(held.id, 20)).state == "done"
 
 
-@pytest.mark.costly
 async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         for name in ("east", "south"):
@@ -346,7 +336,6 @@ async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: 
         assert not (await sites["north"].approve(second.id)).needs_approval
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_added", [True, False])
 async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path, is_added: bool) -> None:
     old, new = (patients(1), with_a_heavy_patient())[:: 1 if is_added else -1]
@@ -374,7 +363,6 @@ async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
         assert await states(sites, again.id) == {"done"}
 
 
-@pytest.mark.costly
 async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> None:
     frames = {name: patients(seed).with_row_index(f"{name}_id") for seed, name in enumerate(SITES)}
     frames["north"] = frames["north"].rename({"age": "years"}).with_columns(secret=pl.col("kg") ** 2)
@@ -406,7 +394,6 @@ async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> N
             await sites.ask({**GLM, "data": {"label": "sick"}})
 
 
-@pytest.mark.costly
 async def test_a_job_decides_nothing_local(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         patients(9).write_csv(other := tmp_path / "other.csv")
@@ -437,7 +424,6 @@ async def test_nobody_decides_for_another(tmp_path: Path) -> None:
         assert (await sites["north"].job(record.id)).needs_approval
 
 
-@pytest.mark.costly
 async def test_a_majority_of_the_managers_replaces_the_founder(tmp_path: Path) -> None:
     def founders() -> set[str]:
         return {each.federation.name_of(each.federation.kept.founder) for each in sites.values()}
@@ -475,7 +461,6 @@ def test_new_data_get_the_rules_of_policy_toml(tmp_path: Path) -> None:
             add_data(tmp_path, [pair])
 
 
-@pytest.mark.costly
 async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         cox = {"name": "cox", "formula": "Surv(kg, ill == 1) ~ log(age) + sex"}

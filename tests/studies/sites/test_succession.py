@@ -37,7 +37,6 @@ async def vote(sites: MemorySites, chosen: str, *names: str) -> None:
     await asyncio.sleep(10)
 
 
-@pytest.mark.costly
 async def test_a_majority_of_the_sites_replaces_and_removes_the_founder(tmp_path: Path) -> None:
     async with in_memory(tmp_path, FRAMES) as sites:
         await sites.stop("hub")
@@ -54,7 +53,6 @@ async def test_a_majority_of_the_sites_replaces_and_removes_the_founder(tmp_path
         assert view.state == "done" and {*view.sites} == voters(sites) == {*SITES}
 
 
-@pytest.mark.costly
 async def test_made_up_members_have_no_vote(tmp_path: Path) -> None:
     async with in_memory(tmp_path, FRAMES) as sites:
         await sites.start("ben", patients(5), personal=False)
@@ -78,7 +76,6 @@ async def test_made_up_members_have_no_vote(tmp_path: Path) -> None:
         assert "carl" not in {view.name for view in await sites["south"].sites()}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("line", ["", "outlive_founder = true"])
 async def test_an_older_federation_has_voters_only_once_it_chooses(tmp_path: Path, line: str) -> None:
     async with in_memory(tmp_path, FRAMES) as sites:

@@ -39,7 +39,6 @@ def assert_all_end(log: Path) -> None:
     until(lambda: is_gone(child) and is_gone(grandchild))
 
 
-@pytest.mark.costly
 def test_the_limit_on_time_ends_the_whole_group(tmp_path: Path) -> None:
     with pytest.raises(CourseError, match=r"training\.hours"):
         asyncio.run(run_limited(SLEEPERS, tmp_path / "log", TrainingLimits(hours=1 / 3600)))
@@ -54,7 +53,6 @@ def test_the_memory_of_a_grandchild_counts(tmp_path: Path) -> None:
     assert_all_end(tmp_path / "log")
 
 
-@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages are shared")
 def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     forks = "import os, time; held = b'x' * 10**8; os.fork(); os.fork(); time.sleep(1)"
@@ -62,7 +60,6 @@ def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     assert asyncio.run(run_limited([sys.executable, "-c", forks], tmp_path / "log", limits)) == 0
 
 
-@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages belong to files")
 def test_a_mapped_file_does_not_count_but_shared_memory_does(tmp_path: Path) -> None:
     reader = "import mmap, time, zlib; pages = mmap.mmap({}, 10**8); zlib.crc32(pages); time.sleep(1)"

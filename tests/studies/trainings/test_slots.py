@@ -54,7 +54,6 @@ async def three() -> AsyncIterator[tuple[Sites, asyncio.TaskGroup]]:
             yield sites, group
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(3), [0]))
 async def test_jobs_that_arrive_in_any_order_run_in_turn(seed: int) -> None:
     rng = random.Random(seed)
@@ -79,7 +78,6 @@ async def test_a_job_with_an_absent_site_gives_up_its_slots() -> None:
             task.cancel()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("away", [0.1, full(3), 7, full(11)])
 async def test_a_restart_that_breaks_the_order_blocks_no_job(away: float) -> None:
     async with three() as (sites, group):

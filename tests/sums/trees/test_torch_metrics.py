@@ -14,7 +14,7 @@ from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 from tests.script.test_pooled_values import simulate, train_once
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
+pytestmark = pytest.mark.slow
 ROWS = [12, 90, 31]
 BINS = 21
 
@@ -58,7 +58,6 @@ def scoring(tm):
         return {name: float(score) for name, score in found.items()}, curves
 
 
-@pytest.mark.costly(but=["peers"])
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 def test_scores_are_those_of_scikit_learn_on_all_rows(tm, topology):
     reference = pytest.importorskip("sklearn.metrics")

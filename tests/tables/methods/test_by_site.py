@@ -49,7 +49,6 @@ def test_estimates_equal_r_and_are_pooled_as_by_metafor(name, data, settings, fi
     assert [len(plot.estimates) for plot in result.shown().pictures[1:]] == [5, 5]
 
 
-@pytest.mark.costly
 def test_a_site_fits_the_formula_with_its_reference_strata_and_weights():
     frames = sites(["horTh", "pnodes", "menostat", "age"])
     formula = "Surv(time, cens) ~ C(horTh, ref='yes') * log(pnodes) + strata(menostat)"
@@ -65,7 +64,6 @@ def test_equal_errors_give_the_closed_form():
     assert (found.estimate, found.tau2, found.error**2, found.q) == pytest.approx((3, 7 - 0.25, 7 / 3, 56))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("values", [["no"] * 3, []], ids=["rare", "no reference"])
 def test_a_site_with_a_small_cell_is_silent_and_a_second_is_hidden(values):
     frames = sites()
@@ -76,7 +74,6 @@ def test_a_site_with_a_small_cell_is_silent_and_a_second_is_hidden(values):
     assert result.frame("meta_analysis").empty
 
 
-@pytest.mark.costly
 def test_a_site_whose_weights_are_whole_has_the_errors_of_the_pooled_model():
     frames = [each.assign(w=2 + (at > 0) / 2) for at, each in enumerate(sites())]
     usual, robust = (fitted("cox", frames, SURVIVAL, by_site=True, weight="w", errors=e) for e in ("auto", "robust"))

@@ -37,7 +37,6 @@ def records(result):
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["glm", "cox", "kaplan-meier", "boost"])
 @pytest.mark.parametrize("events", [1, 60])
 @pytest.mark.parametrize("values", [{0: 1, 1: 2}, {0: "no", 1: "yes"}], ids=str)
@@ -66,7 +65,6 @@ def test_a_flag_that_one_site_codes_differently_is_refused(name, usual, other, d
         of_sites(name, recoded(frame, "smokes", dict(zip(usual, other, strict=True))), data)
 
 
-@pytest.mark.costly
 def test_values_that_do_differ_are_kept_if_they_are_listed_or_one_site_has_them_all():
     sites = recoded(patients(), "smokes", {0: 1, 1: 2})
     assert "smokes=2" in column(of_sites("glm", sites, {"categories": {"smokes": ["0", "1", "2"]}}), "p")
@@ -146,7 +144,6 @@ def untidy(rows):
     return frame.assign(**gaps, town=towns)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rows", [3, 12])
 @pytest.mark.parametrize(
     ("name", "data", "expected"),

@@ -58,7 +58,6 @@ def rows_read_back(heard):
     return tuple((np.abs(true[:, None] - each).max(2) < 1e-9).any(1).sum() for each in means)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("unit", [1, 90], ids=["few ties", "many ties"])
 def test_each_site_is_a_stratum_and_ties_follow_efron(unit):
     frame = gbsg2().assign(time=gbsg2()["time"] // unit)
@@ -76,7 +75,6 @@ def test_each_site_is_a_stratum_and_ties_follow_efron(unit):
     assert result.quality.metrics["concordance"] == pytest.approx((risks[:, None] > risks)[pairs].mean(), abs=1e-4)
 
 
-@pytest.mark.costly
 def test_exact_times_give_the_pooled_model_and_give_patients_away(monkeypatch):
     result, heard = overheard(monkeypatch, **EXACT)
     assert_equals(result, oracle_of(gbsg2(), result))
@@ -85,7 +83,6 @@ def test_exact_times_give_the_pooled_model_and_give_patients_away(monkeypatch):
     assert therapy == pytest.approx((-0.346278, 0.129075), abs=1e-6)
 
 
-@pytest.mark.costly
 def test_merged_times_give_no_patient_away_and_nearly_the_pooled_model(monkeypatch):
     result, heard = overheard(monkeypatch, baseline="common")
     oracle, intervals = oracle_of(gbsg2(), result), heard[-1][0].asked.intervals
@@ -136,7 +133,6 @@ def test_a_column_that_is_constant_within_each_site_is_named_and_left_out():
     assert "beds" not in column(result, "p") and "'beds'" in result.notes[0]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("baseline", ["site", "common"])
 def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(baseline):
     frame = gbsg2()[["time", "cens", "age"]].assign(cured=(1 - gbsg2()["cens"]) * (gbsg2().index % 5 == 0))
@@ -145,7 +141,6 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(base
     assert column(cox(frame, baseline=baseline, min_rows=30, l2=1.0), "high")["cured"] < 0
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [

@@ -32,7 +32,6 @@ def test_quantiles_have_the_right_ranks(values):
         assert (values < value).mean() - 0.005 <= share <= (values <= value).mean() + 0.005
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("person", ["", "id"])
 @pytest.mark.parametrize("values", COLUMNS.values(), ids=COLUMNS)
 def test_bins_have_about_equal_sizes(values, person):
@@ -41,7 +40,6 @@ def test_bins_have_about_equal_sizes(values, person):
     assert len(cuts) == 19 and np.bincount(np.searchsorted(cuts, values[values != 0])).max() < 1.4 * ROWS / 20
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["boost", "forest"])
 def test_trees_predict_as_well_from_a_column_as_from_its_logarithm(name):
     def auc(values):

@@ -117,7 +117,6 @@ def test_trees_publish_no_means_and_kmeans_leaves_a_rare_flag_out():
     assert "rare" not in result_of("kmeans", frame, starts=1).design.terms()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "data"), [("glm", {"label": "age"}), ("cox", SURVIVAL), ("kaplan-meier", SURVIVAL)])
 def test_a_result_is_the_same_whether_one_row_or_two_are_incomplete(name, data):
     complete = patients().drop([7, 8])
@@ -155,7 +154,6 @@ RARE_CELLS = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("columns", "settings"), RARE_CELLS.values(), ids=RARE_CELLS)
 def test_a_strict_site_stops_a_regression_before_any_value_is_added(columns, settings, monkeypatch):
     frame = patients().assign(**columns)
@@ -165,7 +163,6 @@ def test_a_strict_site_stops_a_regression_before_any_value_is_added(columns, set
         result_of("glm", frame, strict=True, **settings)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("case", RARE_CELLS)
 def test_no_covariance_shows_a_rare_cell(case):
     columns, settings = RARE_CELLS[case]
@@ -180,7 +177,6 @@ def test_a_strict_site_allows_cox_with_weights_strata_and_entry():
     np.testing.assert_allclose(strict.covariance, usual.covariance, rtol=1e-8)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "data"), [("glm", {}), ("glm", {"label": "age"}), ("cox", SURVIVAL)])
 def test_without_rare_cells_a_strict_site_changes_no_estimate(name, data):
     odd = {"empty": np.nan, "same": np.where(THIRD, 7.5, np.nan), "id": [f"P{row}" if row % 2 else None for row in ROW]}
@@ -233,7 +229,6 @@ def fewest_persons(places):
     return pd.Series(ROW[: len(places)] // 5).groupby(places).nunique().min()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["statistics", "boost", "forest", "glm", "cox", "kaplan-meier", "kmeans"])
 def test_neither_the_ids_nor_a_value_of_few_persons_are_named(name):
     frame = visits().assign(ward=visits()["ward"].mask(ROW % 2 * (ROW > 15) > 0, "Other"))
@@ -275,7 +270,6 @@ def test_quantiles_and_correlations_need_persons():
     assert [own.correlations[0][-1][-2] is None for own in (rows, persons)] == [False, True]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "data"), [("boost", {}), ("forest", {}), ("boost", {"label": "age", "task": "regression"})]
 )
@@ -337,7 +331,6 @@ def test_steps_of_curves_and_intervals_of_cox_have_min_rows_persons():
     assert 2 < int(notes[0].partition("merged into")[2].split()[0]) <= events["id"].nunique() / 10
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["statistics", "glm", "cox", "kaplan-meier", "kmeans"])
 def test_with_one_row_for_each_person_nothing_changes(name):
     frame = patients().assign(id=ROW)
@@ -356,7 +349,6 @@ def test_a_course_that_sets_depth_or_bins_has_the_usual_value_of_the_other():
     assert hashed(depth=3) == hashed(depth=3, bins=256) != hashed(bins=32) == hashed(depth=6, bins=32)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("settings", "shown"), [({}, False), ({"depth": 6}, True)])
 def test_by_default_no_row_is_alone_in_a_cell_of_every_column(settings, shown, monkeypatch):
     values, heard, advance = np.random.default_rng(1).normal(size=(900, 5)), [], PreparedMethod.advance

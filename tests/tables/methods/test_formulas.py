@@ -39,7 +39,6 @@ def assert_equal(result, expected):
         assert column(result, field).tolist() == pytest.approx(expected[field].tolist(), rel=1e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -171,7 +170,6 @@ def crossed(shared):
     return pd.DataFrame({"y": draws.normal(size=600), "a": a, "b": b, "dose": b * draws.random(600), "c": row % 2})
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("right", ["a * b", "C(a) * C(b)", "I(10 + 5 * a):I(1 - b)", "a * dose"])
 def test_each_cell_of_an_interaction_needs_min_rows(right):
     assert fit(f"y ~ {right}", crossed(10), min_rows=10).rows == 600

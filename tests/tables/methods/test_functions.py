@@ -49,7 +49,6 @@ def test_a_mistake_in_a_function_gets_a_sentence(functions, named):
         result_of(*functions)
 
 
-@pytest.mark.costly(but=["full"])
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("family", ["star", "full"])

@@ -65,7 +65,6 @@ def test_heart_gives_the_pooled_logistic_regression():
     assert (result.rows, result.dropped, result.quality.rows) == (740, 0, 740)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("errors", ["model", "robust"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_weights_offsets_and_missing_cells_are_treated_as_by_statsmodels(family, errors):
@@ -113,7 +112,6 @@ def test_a_collinear_term_is_named_and_left_out_as_in_r():
         assert any(all(name in note for name in pair) for note in result.notes)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("family", "telling"),
     [
@@ -174,7 +172,6 @@ def test_rare_values_get_a_term_together_or_count_as_the_reference(rows, term):
 FEW = np.arange(400) % 100 == 1
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [

@@ -71,7 +71,6 @@ def test_a_group_with_few_events_has_no_curve_and_a_rare_one_is_left_out():
     )
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [

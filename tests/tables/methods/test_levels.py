@@ -70,7 +70,6 @@ def fit(sites, formula, data=None, **course):
     return estimates(result_of(sites, {"name": name, "formula": formula, **course}, data))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("formula", ["dead ~ drug", "Surv(days, dead) ~ drug"])
 @pytest.mark.parametrize(
     "other",
@@ -154,7 +153,6 @@ def test_a_quantity_is_read_from_the_codes_if_they_agree(labels):
         fit([first, other], "pain ~ drug", family="gaussian")
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("labels", [PAIN, {1: "none"}], ids=["all", "some"])
 @pytest.mark.parametrize("condition", ["pain == 1", "pain == 'none'", "pain < 2"])
 def test_numbers_read_codes_and_texts_read_labels(labels, condition):

@@ -25,7 +25,6 @@ def is_noted(job, *codes):
     return any("'smoke' seems to have shifted" in note for note in JOBS[job](p2pfl.study(data=frames)).shown().notes)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("job", "length"), [*((job, 3) for job in JOBS), ("plain", 5), ("plain", 40)])
 def test_shifted_codes_of_any_length_get_a_note(job, length):
     assert is_noted(job, range(length), range(length), range(1, length + 1))

@@ -55,7 +55,6 @@ def result_of(course, data, column):
     return msgspec.json.decode(run_alone(method, list(setup.tables.values())), type=shown)
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("column", COLUMNS)
 def test_no_method_fails_by_an_error_of_its_own(column):

@@ -39,7 +39,6 @@ def expected(name):
     return simulate(setup_of(frames=frames(), data=SURVIVAL, **COURSES[name])).result.encode()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", COURSES)
 def test_peers_of_which_one_is_killed_get_the_bytes_of_a_server(name):
     setup = setup_of(frames=frames(), data=SURVIVAL, topology="full", **COURSES[name])
@@ -83,12 +82,10 @@ def simulated(request, tmp_path):
     return config, simulate(prepare(config)).result.encode()
 
 
-@pytest.mark.costly
 async def test_hosts_get_the_bytes_of_the_simulation(tmp_path, simulated):
     assert await on_hosts(tmp_path, simulated[0], site_statistics=True, single_rows=True) == {simulated[1]}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("options", "limit"), [({"single_rows": True}, 10), ({"min_rows": 1}, 1)])
 async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limit):
     config = course_of(tmp_path, {"name": "cox", "baseline": "common", "min_rows": 0, "step": 30.0})
@@ -96,7 +93,6 @@ async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limi
     assert (max(1, result.design.min_rows), any("merged" in note for note in result.notes)) == (limit, limit > 1)
 
 
-@pytest.mark.costly
 def test_the_bytes_do_not_depend_on_the_code_that_numpy_and_blas_choose_for_the_cpu():
     program = f"import {__name__} as own; print(b''.join(map(own.expected, own.COURSES)).hex())"
     features = np.show_config("dicts")["SIMD Extensions"].get("found", ())

@@ -26,7 +26,6 @@ def patients(**changes):
     return frame.assign(w=draw.uniform(0.5, 3, 400), ward=draw.choice(list("abc"), 400)).assign(**changes)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("scale", "how"), [(1, {}), (1e-5, {"topology": "full"}), (1e6, {"privacy": "plain"})])
 def test_all_settings_together_give_the_values_of_r(scale, how):
     """coxph(Surv(start, time, cens) ~ x + arm + strata(site, ward), weights = w, cluster = id), and its cox.zph."""
@@ -45,7 +44,6 @@ def test_rows_without_a_stratum_or_a_weight_are_dropped_and_a_site_needs_no_even
     assert np.array(whole.covariance) == pytest.approx(np.array(rest.covariance))
 
 
-@pytest.mark.costly
 def test_evaluation_compares_the_same_pairs_and_no_stratum_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     files = [f"{at}.csv" for at in range(4)]
@@ -59,7 +57,6 @@ def test_evaluation_compares_the_same_pairs_and_no_stratum_is_named(tmp_path, mo
     assert b"secret" not in msgspec.json.encode(run.model)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["masked", "plain"])
 @pytest.mark.parametrize(
     ("changes", "field"),
@@ -77,7 +74,6 @@ def test_settings_that_single_out_rows_stop_the_run(changes, field, privacy):
         fitted("cox", patients(**changes), SURVIVAL, ph_test="identity", privacy=privacy, **ALL)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("changes", "settings", "field"),
     [
@@ -110,7 +106,6 @@ def test_the_covariance_of_glm_is_that_of_statsmodels(label, family):
     assert np.array(result.covariance) == pytest.approx(expected.to_numpy(), rel=1e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("name", "data"), [("glm", {"label": "time"}), ("cox", SURVIVAL)])
 @pytest.mark.parametrize(("common", "shown"), [(0, True), (1, False), (9, False), (10, True)])
 def test_the_covariance_is_withheld_if_two_flags_meet_in_few_rows(name, data, common, shown):

@@ -65,7 +65,6 @@ def margins(model, table):
     return np.diff(scores)[:, 0] if scores.shape[1:] == (2,) else scores
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("label", TASKS)
 def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
     """Small leaves are ruled out, as their splits often tie."""
@@ -87,7 +86,6 @@ def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
     assert pl.read_csv(model.files()["importance.csv"])["importance"].to_list() == [*model.importance().values()]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["boost", "forest"])
 @pytest.mark.parametrize("label", TASKS)
 def test_xgboost_loads_the_model_and_predicts_the_same(label, name):
@@ -103,7 +101,6 @@ def test_xgboost_loads_the_model_and_predicts_the_same(label, name):
     assert (ours[:, 1] if label == "two" else ours) == pytest.approx(theirs, rel=1e-6, abs=2e-6)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("label", "name"), [("three", "boost"), ("price", "boost"), ("two", "forest")])
 def test_the_dealing_of_rows_and_the_topology_change_no_bit(label, name):
     expected, rows = result(label, name=name, **DRAWN), frame(label).sample(fraction=1, shuffle=True, seed=1)
@@ -113,7 +110,6 @@ def test_the_dealing_of_rows_and_the_topology_change_no_bit(label, name):
     assert alone.replace('"site_count":1', '"site_count":3') == expected
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("family", "seat"), [("star", 0), ("star", 2), ("full", 1)])
 def test_a_killed_node_catches_up_and_changes_no_bit(family, seat):
     setup = setup_of(thirds(frame("three")), family=family, **DRAWN)
@@ -197,7 +193,6 @@ def test_whoever_adds_reads_the_labels_of_rows_that_are_alone_in_a_cell():
     assert len(exposed) > 30
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("label", "name"), [("two", "boost"), ("price", "boost"), ("three", "forest")])
 def test_no_leaf_has_fewer_than_min_rows_training_rows(label, name):
     model = model_of(result(label, name=name, rounds=2, depth=6, bins=16, min_rows=25, row_share=1.0))
@@ -215,7 +210,6 @@ def test_the_metrics_are_those_of_the_held_out_rows():
     assert model.quality.metrics == pytest.approx({"rmse": np.sqrt(np.mean(errors**2)), "mae": np.abs(errors).mean()})
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rounds", [7, 30])
 def test_patience_keeps_the_trees_with_the_lowest_loss_on_held_out_rows(rounds):
     settings = {"lr": 0.8, "depth": 4, "bins": 16, "holdout": 0.3}
@@ -239,7 +233,6 @@ def test_the_absolute_error_withstands_outliers_as_well_as_xgboost():
     assert np.abs(ours - design.labels(new)).mean() < 1.1 * np.abs(theirs - design.labels(new)).mean()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("label", "usual", "other"), [("price", 1.0, 0.3), ("two", 0.3, 1.0)])
 def test_a_forest_draws_columns_by_default_only_for_classes(label, usual, other):
     small, table = {"name": "forest", "rounds": 2, "depth": 2, "bins": 8}, table_of(frame(label))
@@ -258,7 +251,6 @@ def test_a_forest_is_as_good_as_that_of_xgboost():
     assert np.exp(model.scores(own))[:, 1].mean() == pytest.approx(design.labels(own).mean(), abs=0.02)
 
 
-@pytest.mark.costly
 def test_traffic_grows_neither_with_the_rows_nor_with_the_trees_before():
     def sent(rows, rounds):
         return simulate(setup_of(thirds(frame("two", rows)), rounds=rounds, depth=2, bins=16)).bytes
@@ -313,7 +305,6 @@ def test_the_numbers_of_splits_stay_as_stored_models_have_them():
     assert list(zip(layout.low, layout.high, strict=True)) == [(1, 2), (1, 3), (2, 3), (3, 4), (4, 5)]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("family", ["star", "full"])
 def test_a_limit_on_sums_that_the_policy_accepts_lasts_for_the_whole_run(family):
     setup = setup_of([*frame("two").iter_slices(225)], family=family, rounds=4, depth=3, bins=16, patience=4)
@@ -347,7 +338,6 @@ async def test_hosts_get_the_trees_of_the_simulation(tmp_path):
     assert {task.result().decode() for task in tasks} == {(await asyncio.to_thread(simulate, prepare(config))).result}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("scale", [1e-20, 1e-16, 1e6])
 def test_the_scale_of_the_label_does_not_matter(scale):
     rows = frame("price").with_columns(y=pl.col("y") * scale)

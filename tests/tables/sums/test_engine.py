@@ -114,7 +114,6 @@ def crashing(setup, seat, event, roles):
     return [each.roles[0].result for each in world.seats.values()], rounds
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("event", [(RoundStarted, 1), (RoundStarted, 2), (RoundStarted, 3), (RoundEnded, 4)])
 @pytest.mark.parametrize(("family", "seat"), [("star", 0), ("star", 2), ("full", 1)])
 def test_a_killed_node_changes_nothing(family, seat, event):

@@ -46,7 +46,6 @@ def posed(content, share, held_out=False):
     return msgspec.msgpack.encode((msgspec.msgpack.encode(content), share, held_out))
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("family", ["star", "full"])
 @pytest.mark.parametrize("name", COURSES)
@@ -60,7 +59,6 @@ def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(na
     assert setup.report().epsilon == pytest.approx(1, abs=1e-3)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", COURSES)
 def test_two_runs_have_other_noise(name):
     assert simulate(course(name)).result != simulate(course(name)).result
@@ -76,7 +74,6 @@ def test_two_sites_each_add_all_the_noise():
     assert msgspec.json.decode(simulate(setup).result)["rows"][0] == pytest.approx(2000, abs=150)
 
 
-@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(("family", "seat", "round"), [("star", 0, 1), ("star", 0, 4), ("star", 2, 3), ("full", 1, 3)])
 def test_a_killed_node_changes_nothing_and_pays_nothing_more(family, seat, round):

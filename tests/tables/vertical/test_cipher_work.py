@@ -30,7 +30,6 @@ def course(name: str, speed: float = 5.0, **settings: Any) -> Config[Any]:
     return from_mapping(tables)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_encryption_takes_virtual_time_and_short_noise_less_for_the_same_model(name: str) -> None:
@@ -49,7 +48,6 @@ def test_the_assumption_of_short_noise_is_stated() -> None:
     assert "course.short_noise" in "\n".join(privacy_notes(selecting))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_noise_for_the_next_round_is_prepared_while_waiting(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

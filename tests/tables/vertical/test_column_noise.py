@@ -26,7 +26,6 @@ PARTIES: dict[str, tuple[dict[str, Any], Any]] = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("party", PARTIES)
 def test_a_column_cannot_be_read_from_scores_unless_the_course_says_so(

@@ -54,7 +54,6 @@ def of_files(folder: Path, parties: int, **course: Any) -> Setup:
     return prepare(from_mapping({"course": COURSE | course, **tables}))
 
 
-@pytest.mark.costly
 def test_files_in_any_order_are_matched_by_their_ids(tmp_path: Path) -> None:
     have = [list(range(150)), list(range(20, 180)), [*range(10, 140), *range(300, 340)]]
     written(tmp_path, 3, have)
@@ -73,7 +72,6 @@ def test_files_in_any_order_are_matched_by_their_ids(tmp_path: Path) -> None:
     assert last.round == 4 and last.participants == 3 and last.metrics["auc"] > 0.9
 
 
-@pytest.mark.costly
 def test_ids_that_differ_only_in_form_are_counted(tmp_path: Path) -> None:
     """One party has opened its table in a program that takes ids for numbers."""
     rng, told = Random(0), list[Event]()
@@ -102,7 +100,6 @@ def test_a_column_that_singles_out_common_rows_is_named_to_its_owner_only(tmp_pa
     assert {seat for seat, event in told if "'secret'" in str(event)} == {1}
 
 
-@pytest.mark.costly
 def test_too_few_common_rows_end_the_course(tmp_path: Path) -> None:
     written(tmp_path, 2, [list(range(50)), list(range(49, 90))])
     with pytest.raises(CourseError, match="the parties have 1 rows in common"):
@@ -128,7 +125,6 @@ def seen_in_matching(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[Any]]:
     return seen
 
 
-@pytest.mark.costly
 def test_seat_0_learns_only_the_rows_that_all_parties_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
     seen = seen_in_matching(monkeypatch)
@@ -139,7 +135,6 @@ def test_seat_0_learns_only_the_rows_that_all_parties_have(tmp_path: Path, monke
     assert [(len(each), each.min() >= 0) for each in seen["places"]] == [(60, True)] * 3
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("n", [2, 3])
 def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n: int) -> None:
     have = [list(range(100)), list(range(91, 200)), list(range(150))]
@@ -152,7 +147,6 @@ def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: 
     assert len(hits) == 9 and len({Random(0).sample(have[0], 100)[at] for at in hits} & set(have[1])) < 5
 
 
-@pytest.mark.costly
 def test_a_party_that_declines_the_common_key_is_not_matched_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,7 +161,6 @@ def test_a_party_that_declines_the_common_key_is_not_matched_alone(
     assert not any(len(each.rows) for (each,) in roles.values())
 
 
-@pytest.mark.costly
 def test_the_order_of_the_rows_does_not_show_that_of_a_file_sorted_by_its_labels(tmp_path: Path) -> None:
     written(tmp_path, 2, [list(range(200))] * 2)
     head, *lines = (tmp_path / "party-0.csv").read_text().splitlines()
@@ -211,7 +204,6 @@ def test_a_host_that_is_lost_keeps_its_part_of_the_model() -> None:
     assert isinstance(guest, ActiveParty) and guest.present == {1}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 def test_a_simulation_and_links_give_the_same_bytes(name: str) -> None:
     expected = simulated(prepared(name, rounds=3))
@@ -273,7 +265,6 @@ def test_what_does_not_go_with_columns(tables: dict[str, Any], words: str) -> No
         prepare(from_mapping(given))
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost", "vertical-statistics"])
 def test_a_rare_category_counts_as_other_and_is_named_to_its_owner_only(tmp_path: Path, name: str) -> None:

@@ -41,7 +41,6 @@ def visits(folder: Path, theirs: Any, have: Any = VISITS, person: str = "patient
     return prepare(from_mapping({**tables, "topology": {"n": 2}, "partition": {"scheme": "columns"}}))
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("person", ["patient", ""])
 def test_bins_and_leaves_have_min_rows_persons_and_none_is_in_both_parts(tmp_path: Path, person: str) -> None:
     setup = visits(tmp_path, VALUES[1], person=person, row_share=1.0, column_share=1.0, rounds=1)
@@ -55,7 +54,6 @@ def test_bins_and_leaves_have_min_rows_persons_and_none_is_in_both_parts(tmp_pat
         assert len(sizes) > 3 and (min(sizes) >= 10) == bool(person)
 
 
-@pytest.mark.costly
 def test_many_rows_of_few_persons_are_too_few(tmp_path: Path) -> None:
     assert simulate(visits(tmp_path, PERSONS < 9, person="")).rounds
     with pytest.raises(ConfigError, match="fewer than 10 persons"):
@@ -68,7 +66,6 @@ def test_many_rows_of_few_persons_are_too_few(tmp_path: Path) -> None:
         simulate(prepare(other.config))
 
 
-@pytest.mark.costly
 def test_few_test_persons_have_no_metrics(tmp_path: Path) -> None:
     assert "auc" in simulate(visits(tmp_path, VALUES[1], VISITS[:150], person="")).rounds[-1].metrics
     assert list(simulate(visits(tmp_path, VALUES[1], VISITS[:150])).rounds[-1].metrics) == ["train_loss"]

@@ -87,7 +87,6 @@ class Parties:
         return [party.params.tolist() for (party,) in roles]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["vertical-logistic", full("vertical-boost"), "vertical-forest"])
 def test_another_export_gives_the_same_model(tmp_path: Path, name: str) -> None:
     expected = Parties(tmp_path / "plain", name).train(exported)
@@ -96,7 +95,6 @@ def test_another_export_gives_the_same_model(tmp_path: Path, name: str) -> None:
     assert parties.train(exported_again) == expected
 
 
-@pytest.mark.costly
 def test_rows_that_the_other_party_lacks_may_go(tmp_path: Path) -> None:
     expected = Parties(tmp_path / "plain", "vertical-logistic").train(exported)
     parties = Parties(tmp_path / "restarted", "vertical-logistic")
@@ -113,7 +111,6 @@ def test_a_restart_keeps_the_description_of_the_first_table(tmp_path: Path) -> N
     assert (tmp_path / "1" / INPUTS).read_bytes() == first
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 def test_a_simulation_resumes_and_is_evaluated_with_another_export(
     tmp_path: Path, name: str, capsys: pytest.CaptureFixture[str]

@@ -1,4 +1,4 @@
-"""Gives a script its seat before there is a course, and spreads the number of rounds and an early end.
+"""Gets a script its seat before there is a course, and spreads the number of rounds and an early end.
 
 A script reads `group.index` and pools numbers before it has a model. The course can begin only at `group.rounds`.
 """

@@ -301,7 +301,7 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     is_of_changed_model: bool = False
     """See `TreeCall.scores_changed_model`."""
     model: bytes = b""
-    """Its claim about the global model in that call; see received.py."""
+    """Its claim about the global model in that call; see pooling/received.py."""
     held: RevealedSum | None = None
     ends: tuple[ScriptPlace, ...] = ()
     """The places at which its last two halves of a round have ended. It has made no call from there on."""
@@ -316,7 +316,7 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     abstains: bool = False
     """Whether it has passed the weight 0 to the `round.average` that it is in."""
     deferred_round: int | None = None
-    """The round that it repeats until it has a weight; see deferrals.py. No call of that round waits for it."""
+    """The round that it repeats until it has a weight; see site/deferrals.py. No call of that round waits for it."""
     exit: LoopExit | None = None
     has_final_model: bool = False
 

@@ -1,4 +1,4 @@
-"""Decides whose exits from the loop count together with this script's. referee.py judges them.
+"""Decides whose exits from the loop count together with this script's. pooling/referee.py judges them.
 
 A `break` does not say whether it is meant to end the run. If all sites that have seen the same numbers leave, as in
 early stopping, it is. If one leaves alone, the others go on.

@@ -1,7 +1,7 @@
 """The `LoopBackend` of a course. The course asks for trainings, and the script's loop takes them as its rounds.
 
 Two tasks take turns. The course runs in the background, and waits in `TrainingQueue.fit` whenever it wants a training.
-The script's task comes here through `GroupRounds`:
+The script's task comes here through `OpenLoop`:
 
 1. opening.py offers the script's first weights, and starts the course.
 2. `round_after` waits for a training, whose model the script then loads and trains.
@@ -266,7 +266,7 @@ class CourseLoop:
         self.program.begin_round()
 
     def note_loaded(self, model: GlobalModel) -> None:
-        """Bind the script's masked pooled calls to the global model that it has now; see received.py."""
+        """Bind the script's masked pooled calls to the global model that it has now; see pooling/received.py."""
         course = self._course
         start = self._start
         # Between two rounds of a hierarchy's root, the sites below each edge server have a model of their own.
@@ -376,7 +376,7 @@ class CourseLoop:
             return self._defer(before, sent)
         self._take_model(before, outcome)
         if outcome.is_lost and sent.weight > 0 and self._trains_further:
-            self._trained = SiteModel(sent.copy_trained(), self._round)  # `GroupRounds` is about to overwrite it.
+            self._trained = SiteModel(sent.copy_trained(), self._round)  # `OpenLoop` is about to overwrite it.
         self._move_past_mean(outcome)
         # The course may take an update and still make the mean without it, so only the record can tell.
         record = outcome.record
@@ -510,7 +510,7 @@ class CourseLoop:
     def close(self) -> None:
         self.optimizer.remove()
         self._cancelled.forget()
-        self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
+        self.common = self._start  # `OpenLoop` loads it next, and it must be a global model.
         if self.starts is not None and not self.stop.is_stopped:  # accepting the stop may need an edit of the script
             self.starts.end_loop(self.common.rounds, is_over=self.common is self.final.model)
         leaving = None

@@ -163,7 +163,7 @@ class TrainingQueue:
         self._asked.append(asked)
         self.wants_training = False
         self.is_withdrawn = False
-        node.notify_change()  # This wakes `CourseLoop._await_news`.
+        node.notify_change()  # This wakes `CourseLoop._model_after`, or before a round `_await_news`.
         try:
             # `answer` ends this wait. Two other writes let the training be skipped:
             # `ScriptMeeting.end_after` stores an early end, or `ProgressReporter.tell` changes the script's exit.

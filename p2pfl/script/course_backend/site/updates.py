@@ -49,7 +49,7 @@ class SentUpdate:
     weight: float = 0
     """0 if the update adds nothing."""
     is_taken: bool = False
-    """Whether the course has still waited for the update."""
+    """Whether the course was still waiting for the update."""
     is_withdrawn: bool = False
     """Whether it has left its sum again; see `RoundDeferral.withdraw`."""
     read: Callable[[], FlatTree[Any]] | None = None
@@ -71,7 +71,7 @@ class UpdateSender:
         program: CourseProgram,
         trainings: TrainingQueue,
         vector: CourseVector,
-        hooks: OptimizerHooks,
+        optimizer: OptimizerHooks,
         checks: TrainingChecks,
         unended: SavedRoundStart,
     ) -> None:
@@ -82,7 +82,7 @@ class UpdateSender:
         self._course = meeting.course
         self._layout = vector.tree
         self._vector = vector
-        self._hooks = hooks
+        self._optimizer = optimizer
         self._checks = checks
         self._unended = unended
 
@@ -92,7 +92,7 @@ class UpdateSender:
         form, trained = await copy_tree(read, weight)
         require_same_layout(form.layout, self._layout)
         is_unchanged = partial(self._checks.is_unchanged, trained.content, round.start)
-        steps = self._hooks.end(is_unchanged, is_counted=bool(weight))
+        steps = self._optimizer.end(is_unchanged, is_counted=bool(weight))
         if weight:
             await self._check(round, trained.content)
         # A repeated round sends nothing, but it needs the weights too, for the record of its mean.

@@ -32,7 +32,6 @@ async def enrolled(sites, **sources):
         return await enrol(stack, sites, **sources)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("settings", "seats"),
     [
@@ -54,7 +53,6 @@ async def test_hosts_get_the_classes_of_the_simulation_without_a_sum(tmp_path, s
         assert not sites.told[name] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
 
 
-@pytest.mark.costly
 async def test_a_restart_keeps_the_classes_and_a_latecomer_is_told_how_to_add_one(tmp_path):
     config, files = images(tmp_path, range(4), course={"min_clients": 2})
     sites = Sites(tmp_path, config)
@@ -111,7 +109,6 @@ async def test_existing_weights_have_outputs_for_classes_that_a_site_lacks(tmp_p
     assert {host.setup.model.width for host in hosts.values()} == {4}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("model", ["mlp", "gcn"])
 async def test_graphs_are_prepared_once(tmp_path, model):
     for seat in range(3):

@@ -59,7 +59,6 @@ async def is_cancelled(sites: Sites, node: Any, times: int, data: str = "") -> b
     return task.cancelled() or bool(task.result())
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_hub_and_a_site_are_cancelled_at_each_await(tmp_path: Path) -> None:
     config, own = course(patients(tmp_path / "hub.csv"), data={"prepare": "alone"}, privacy=NOISE), tmp_path / "a.csv"

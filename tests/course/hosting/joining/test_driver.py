@@ -173,7 +173,6 @@ async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tm
     assert not trap.ran
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_steps_and_the_course_text_load_no_torch() -> None:
     modules = "p2pfl.course.hosting.course_text, p2pfl.course.client.array_client"

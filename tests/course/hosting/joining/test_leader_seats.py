@@ -71,7 +71,6 @@ async def test_the_author_has_seat_0_and_only_with_its_run_folder(sites: Sites) 
                 await seat(sites, hub, "a")
 
 
-@pytest.mark.costly
 async def test_a_later_leader_gives_seats_that_certificates_record_and_a_lost_folder_gets_a_new_one(
     tmp_path: Path,
 ) -> None:

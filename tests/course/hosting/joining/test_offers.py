@@ -53,7 +53,6 @@ def test_the_signature_covers_every_field() -> None:
     assert not replace(text, signature="").signed(other).signature
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("stored", [True, False])
 async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Path, stored: bool) -> None:
     """Without a stored copy, as after an upgrade, the node waits for the hub."""
@@ -79,7 +78,6 @@ async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Pat
     assert stored_text(after.kept.journal) == text
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("change", ["none", "no signature", "other scaling"])
 async def test_a_new_node_gets_the_hubs_course_through_another(tmp_path: Path, change: str) -> None:
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"min_clients": 1}))

@@ -36,7 +36,6 @@ class Heard:
         self.rules += [event.rules] if isinstance(event, SiteDeclined) else []
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "rows", "policy", "rule"),
     [
@@ -108,7 +107,6 @@ async def test_columns_outside_the_policy_are_left_out(tmp_path: Path) -> None:
     assert first.setup.dataset.features == joined.setup.dataset.features == ("age",)
 
 
-@pytest.mark.costly
 async def test_a_node_follows_a_restarted_hub_only_if_it_protects_no_less(tmp_path: Path) -> None:
     sites = Sites(tmp_path, course())
 

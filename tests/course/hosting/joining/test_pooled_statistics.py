@@ -54,7 +54,6 @@ async def enrol(stack, sites, **sources):
     return {name: task.result() for name, task in tasks.items()}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("settings", "seats", "sums"),
     [
@@ -80,7 +79,6 @@ async def test_hosts_agree_with_the_simulation(tmp_path, settings, seats, sums):
         assert not any("Leprosarium" in str(host.courier.course) for host in hosts.values())
 
 
-@pytest.mark.costly
 async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
     files = tables(tmp_path, range(4))
     sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
@@ -93,7 +91,6 @@ async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
         assert not again["late"].setup.dataset.x[:, 2:].any() and Reveals.DESCRIPTION not in sites.told["late"]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("fresh", [False, True])
 async def test_a_waiting_site_outlasts_a_restart_of_the_hub(tmp_path, fresh):
     files = tables(tmp_path, range(3))
@@ -114,7 +111,6 @@ async def test_a_waiting_site_outlasts_a_restart_of_the_hub(tmp_path, fresh):
                 assert {host.setup.dataset.pooled_rows for host in hosts} == {144}
 
 
-@pytest.mark.costly
 async def test_a_site_that_has_left_is_not_awaited_in_the_sum(tmp_path):
     files = tables(tmp_path, range(4))
     sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
@@ -162,7 +158,6 @@ async def test_the_hub_does_not_wait_for_code_that_reads_its_own_data(tmp_path):
         assert kind == kind_of((await founding).setup.dataset) and kind.scaling and kind.label_scale is None
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("names", "masked"), [("a", False), ("abc", False), ("abh", True)])
 async def test_a_secure_course_gives_no_sum_that_singles_a_site_out(tmp_path, names, masked):
     files = tables(tmp_path, range(5))
@@ -179,7 +174,6 @@ async def test_a_secure_course_gives_no_sum_that_singles_a_site_out(tmp_path, na
         await asyncio.wait(tasks)
 
 
-@pytest.mark.costly
 async def test_a_misspelt_column_to_drop_is_no_column_to_use(tmp_path):
     file = patients(tmp_path / "t.csv")
     sites = Sites(tmp_path, course(file, data={"drop": ["presure"]}))
@@ -192,7 +186,6 @@ async def test_a_misspelt_column_to_drop_is_no_column_to_use(tmp_path):
             await sites.enrol(a, LocalData(file, drop=("presure",)))
 
 
-@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("differing", ["nothing", "course", "outline"])
 async def test_a_hub_that_hands_out_different_drafts_gets_a_random_total(tmp_path, differing):

@@ -28,7 +28,6 @@ def started(*nodes: dict) -> list[str]:
         return [start(**options) for options in nodes]
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("own", [{"name": "a"}, {"seat": 2}, {"data": "a.csv"}, {"listen": (":2",)}, {"run": "a"}])
 def test_each_node_finds_its_identity(own):

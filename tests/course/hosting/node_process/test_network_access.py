@@ -96,7 +96,6 @@ def test_the_terminal_shows_a_line_to_type() -> None:
     assert line.startswith("p2pfl join p2pfl1") and "--data" not in line
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 async def test_no_other_node_can_take_the_place_of_the_hub() -> None:

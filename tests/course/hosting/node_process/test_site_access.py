@@ -105,7 +105,6 @@ async def test_an_invitation_accepts_only_its_authors_course(hosts, kind, invite
         assert await hosts.accepted(invitation, member) == course
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("inviter", ["hub", "manager"])
 async def test_an_invitation_accepts_no_older_run_even_if_the_clock_was_set_back(hosts, kind, inviter, monkeypatch):
@@ -172,7 +171,6 @@ async def test_a_shared_invitation_is_a_mere_key_for_a_chosen_course_and_for_a_b
         assert await hosts.accepted(invitation, other) == course
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     "way",
     [
@@ -197,7 +195,6 @@ async def test_each_command_refuses_the_course_of_another_author(hosts, way):
             assert (await new.end(), "invitation is for" in new.stderr) == (1, True), new.stderr
 
 
-@pytest.mark.costly
 @pytest.mark.preloaded(*NODE)
 async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_path):
     (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\n[topology]\nopen = true\n')

@@ -37,7 +37,6 @@ def kill_child(running):
     os.kill(child, signal.SIGKILL)
 
 
-@pytest.mark.costly
 async def test_a_killed_server_and_a_killed_client_go_on_with_the_same_models(tmp_path):
     course = COURSE.format(nodes=2)
     async with cluster(tmp_path, course, "--restarts", "1") as nodes:

@@ -255,7 +255,6 @@ def simulated(compress, **more):
     return simulate(prepare(from_mapping({**TABLES, "compress": compress, **more})))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_the_bytes_on_the_wire_shrink_by_the_ratio_and_digits_are_learned_all_the_same():
     plain = simulated({})
@@ -289,7 +288,6 @@ def test_entropy_coding_changes_bytes_and_no_model():
     assert saved > 0.1 * plain.bytes
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "compress",
@@ -305,7 +303,6 @@ def test_it_learns_under_heavy_compression(compress):
     assert simulated(compress, course=course).rounds[-1].metrics["accuracy"] > 0.9
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_every_rule_can_be_compressed():
     compress = {"up": {"values": "uniform"}, "down": {"values": "uniform"}}

@@ -58,7 +58,6 @@ def test_clients_below_an_edge_are_tuned():
     assert found.metric("client_loss")[-1] < plain.metric("client_loss")[-1]
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "settings"),
     [

@@ -310,7 +310,6 @@ def test_a_whole_course_charges_every_round(mode: str) -> None:
 SECRET = {"privacy": "secagg+consistency", "secagg": {"dropouts": 0.25, "bits": 20}}
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", "secagg+consistency"])
 def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
@@ -338,7 +337,6 @@ def test_without_noise_to_speak_of_the_sum_is_exact() -> None:
     assert torch.allclose(found.params, exact.params, rtol=0, atol=2e-4)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_shares_of_noise_are_paid_for_before_they_are_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     """T-D5."""
@@ -554,7 +552,6 @@ def _proven(scores: dict[bool, list[float]]) -> float:
     return math.log((_at_least(hits, len(inside)) - DELTA) / (1 - _at_least(quiet, len(outside))))
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["cdp", "ldp"])
 async def test_an_attack_proves_no_more_than_is_claimed_and_more_if_noise_is_halved(
@@ -586,7 +583,6 @@ def _audit_shares(way: Distributed) -> float:
     return _proven(scores)
 
 
-@pytest.mark.costly
 @pytest.mark.slow
 def test_an_attack_on_shares_proves_no_more_than_is_claimed_and_more_if_noise_is_halved() -> None:
     """T-D4."""

@@ -70,7 +70,6 @@ def author_dies(setup: Setup, round: int, tag: str) -> Peers:
     return at_message(run, round, tag, lambda: run.world.kill(0, for_good=True)).run()
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mode", "unit", "n", "coordinator", "variance"),
     [
@@ -93,7 +92,6 @@ def test_a_sum_has_the_charged_noise_without_one_share(
     assert charges(setup) == {seat: [0] for seat in range(n)}
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("server_trains", "variance"), [(True, 4 / 3), (False, 4 / 2)])
 def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, variance: float) -> None:
     """Four clients are left. If the author had no examples, the noise is still planned for a death among them."""
@@ -106,7 +104,6 @@ def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, vari
     assert found == pytest.approx(MULTIPLIER * CLIP * math.sqrt(variance), rel=0.04)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mode", "unit", "tag", "updates", "charged"),
     [
@@ -130,7 +127,6 @@ def test_a_dead_leader_costs_at_most_one_round_and_no_epsilon(
         assert account.spent.epsilon(1e-5) == pytest.approx(account.plan.total.epsilon(1e-5))
 
 
-@pytest.mark.costly
 def test_too_few_peers_for_the_noise_wait_and_spend_nothing() -> None:
     setup = prepared("ddp", 5, coordinator="elect", rounds=4)
     run = peers(setup)
@@ -154,7 +150,6 @@ def test_an_open_course_charges_each_peer_for_its_local_noise() -> None:
     assert charges(setup) == {seat: [0, 1, 2] for seat in range(4)}
 
 
-@pytest.mark.costly
 def test_a_training_that_a_deposed_leader_has_begun_is_charged_once() -> None:
     """Seat 1 stays linked to both leaders, and the first withdraws its request."""
     setup = prepared("ldp", 5, "example", coordinator="elect", rounds=3)
@@ -179,7 +174,6 @@ def test_the_step_is_the_mean_over_all_nodes_and_the_server() -> None:
     assert float((shared - local).norm()) < 0.02 * CLIP
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("mode", "unit"), [("ddp", "node"), ("ddp", "example"), ("ldp", "node")])
 def test_the_epsilon_is_no_less_than_an_independent_accountant_finds(mode: str, unit: str) -> None:
     other = pytest.importorskip("dp_accounting", reason="needs dp-accounting: pip install dp-accounting")

@@ -75,7 +75,6 @@ WITH_MOMENTUM = {
 }
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_momentum_moves_an_entry_only_in_its_turn(name):
     tables = course(compress=FIFTH)
@@ -84,7 +83,6 @@ def test_momentum_moves_an_entry_only_in_its_turn(name):
     assert 0.1 < (after != before).float().mean() <= 0.2 + 1e-6
 
 
-@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("privacy", ["secagg", "plain"])
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
@@ -98,7 +96,6 @@ def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):
     assert p2pfl.simulate(tables).rounds[-1].metrics["accuracy"] > 0.8
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("coordinator", ["fixed", "elect"])
 def test_masks_give_the_model_of_unmasked_updates_in_fewer_bytes(coordinator):
     masked = {"privacy": "secagg", "weights": "equal", "coordinator": coordinator}
@@ -118,7 +115,6 @@ def test_the_budget_is_planned_for_the_entries_that_get_noise():
     assert context.account.plan.cost(0, 0) == encoding.cost(setup.config.privacy.sensitivity)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings"),
     [

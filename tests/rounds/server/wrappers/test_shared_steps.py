@@ -111,7 +111,6 @@ def test_settings_that_one_step_would_ignore_are_refused(tables: dict[str, Any],
         prepare(shared(**tables))
 
 
-@pytest.mark.costly
 async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path) -> None:
     data = {"labels": ["ill", "well"], "ranges": {"age": [0, 100], "pressure": [80, 200]}}
     files = {seat: patients(tmp_path / f"{seat}.csv", 30 + 20 * seat) for seat in range(4)}
@@ -119,7 +118,6 @@ async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path)
     assert all(torch.equal(model, models[0]) for model in models.values())
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("protection", ["each example, ldp", full("each example, ddp")])
 def test_four_hospitals_reach_0_70_at_epsilon_1(protection: str, tmp_path: Path) -> None:
     assert fmean(accuracy(protection, seed, tmp_path, deterministic_noise=True) for seed in range(6)) >= 0.70

@@ -25,7 +25,6 @@ def updates(run: Peers) -> list[int]:
     return [each.participants for each in run.told(RoundEnded, 0)]
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize("seat", [0, 2])
 def test_the_others_go_on_without_a_spent_node_even_if_it_leads(coordinator: str, seat: int) -> None:
@@ -35,7 +34,6 @@ def test_the_others_go_on_without_a_spent_node_even_if_it_leads(coordinator: str
     assert len({run.model(each) for each in range(4)}) == 1
 
 
-@pytest.mark.costly
 @both
 @pytest.mark.parametrize(("mode", "spent"), [("ddp", (0, 2)), ("ldp", (0, 1, 2, 3))])
 def test_a_course_ends_with_its_last_model_if_too_few_have_a_budget(

@@ -24,16 +24,13 @@ ROWS = [
 ]
 
 
-def cells(is_wanted, every=1):
-    """CI runs one of `every` rows in one topology, and takes those in turn. The other cells are costly."""
+def cells(is_wanted):
     found = []
-    for number, row in enumerate(filter(is_wanted, ROWS)):
-        topologies = [topology for topology in TOPOLOGIES if topology not in row.exempt]
-        turn, rest = divmod(number, every)
-        for topology in topologies:
-            marks = () if not rest and topology == topologies[turn % len(topologies)] else pytest.mark.costly
-            name = f"{row.__module__.rpartition('rows_')[2]}-{row.__name__}-{topology}"
-            found.append(pytest.param(row, topology, id=name, marks=marks))
+    for row in filter(is_wanted, ROWS):
+        for topology in TOPOLOGIES:
+            if topology not in row.exempt:
+                name = f"{row.__module__.rpartition('rows_')[2]}-{row.__name__}-{topology}"
+                found.append(pytest.param(row, topology, id=name))
     return pytest.mark.parametrize(("row", "topology"), found)
 
 
@@ -46,7 +43,7 @@ def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING and "p2pfl" in each.name]
 
 
-@cells(lambda row: not (row.word or row.error), every=3)
+@cells(lambda row: not (row.word or row.error))
 def test_a_healthy_script_is_right_and_prints_no_warning(row, topology, monkeypatch, caplog):
     scripts = Trial(row, topology).run(monkeypatch)
     assert not warnings_in(caplog)
@@ -65,7 +62,7 @@ def test_a_mistaken_script_stops_before_its_value_leaves(row, topology, monkeypa
     assert not trial.tapped
 
 
-@cells(lambda row: row.word, every=3)
+@cells(lambda row: row.word)
 def test_an_accepted_word_is_stored_and_prints_nothing(row, topology, monkeypatch, caplog, tmp_path):
     trial = Trial(row, topology)
     trial.run(monkeypatch, tmp_path / "run", accept=[row.word])

@@ -35,7 +35,6 @@ class PrunesItsOwn(UnscaledBeforeANorm):
             prune.l1_unstructured(self.model[0], "weight", 0.5)
 
 
-@pytest.mark.costly(but=["UnscaledBeforeANorm-large_update-peers", "PrunesItsOwn-mixed_masks-star"])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize(("row", "word"), [(UnscaledBeforeANorm, "large_update"), (PrunesItsOwn, "mixed_masks")])
 def test_a_site_does_not_go_on_from_a_mean_that_it_has_spoilt(row, word, topology, monkeypatch):

@@ -26,7 +26,6 @@ ALL = {0, 1, 2, 3}
 
 
 @pytest.mark.slow
-@pytest.mark.costly(but=[f"{topology}-1" for topology in TOPOLOGIES])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_a_history_keeps_the_contract(topology, seed):
@@ -46,7 +45,6 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.costly(but=["star-runs-12"])
 @pytest.mark.parametrize(
     ("column", "seed"),
     [
@@ -85,7 +83,6 @@ def test_a_series_keeps_the_contract(column, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(1, 11), [1, 2]))
 @pytest.mark.parametrize("topology", ["peers", "star", "ring"])
 def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
@@ -93,7 +90,6 @@ def test_a_run_goes_on_once_a_hung_site_is_left_out(topology, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("topology", "seed"),
     [
@@ -110,14 +106,12 @@ def test_a_hung_site_of_gossip_wakes_after_the_end(topology, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(1, 101), [1, 2, 3, 4]))
 def test_an_endless_star_goes_on_with_true_means(seed):
     try_service(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 def test_a_falsified_service_is_noticed():
     plan = replace(draw_service(1), founders=4, halves=("after",), is_masked=True, withholding={3}, ambush=None)
     trial = ServiceTrial(replace(plan, spells=[Spell("quiet", 0, 4, 6)])).run()

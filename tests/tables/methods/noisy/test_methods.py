@@ -41,13 +41,11 @@ def test_with_hardly_any_noise_glm_is_the_pooled_model_with_robust_errors(family
     assert [each.error for each in model.coefficients] == pytest.approx(fit.bse, rel=0.05)
 
 
-@pytest.mark.costly
 def test_the_intervals_of_glm_include_the_noise():
     covered, given = coverage("binomial", 3000, 40)
     assert given.mean() > 0.95 and covered.sum() / given.sum() >= 0.93
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("rows", sweep([1500, 2000, 5000, 30_000], [1500]))
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "skewed", "poisson"])
 def test_the_intervals_of_glm_cover_the_truth_in_200_studies(family, rows):
@@ -80,7 +78,6 @@ def curved(rows, seed, kind):
     return pl.DataFrame({"a": a, "b": b, "town": town, "y": y[kind]}), signal
 
 
-@pytest.mark.costly
 def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     (frame, _), (new, signal) = curved(9000, 0, "two"), curved(9000, 1, "two")
     setup, rows, covered = setup_of("boost", frame, rounds=40), table_of(new), 0
@@ -96,7 +93,6 @@ def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     assert [*model.files()] == ["model.json"] and not model.shown().pictures
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["three", "number"])
 def test_trees_learn_several_classes_and_numbers(kind):
     (frame, _), (new, _) = curved(9000, 0, kind), curved(3000, 1, kind)
@@ -135,7 +131,6 @@ def trial(rows, seed, ratio):
     return pl.DataFrame({"arm": arm, "days": np.minimum(ends, leaves), "y": np.where(ends < leaves, "1", "0")})
 
 
-@pytest.mark.costly
 def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     setups = setups_of(tables_of("kaplan-meier", TRIAL, by="arm"), [trial(900, seed, 1.0) for seed in range(100)])
     results = [result(setup, seed) for seed, setup in enumerate(setups)]
@@ -148,7 +143,6 @@ def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     assert result(setup_of("kaplan-meier", trial(900, 0, 2.0), TRIAL, by="arm")).log_rank.p < 0.01
 
 
-@pytest.mark.costly
 def test_statistics_lie_within_their_margins():
     frame, data = study("binomial", 6000, 0)
     setup, within = setup_of("statistics", frame, data | {"categories": listing(frame, "")["categories"]}, by="y"), []
@@ -177,7 +171,6 @@ def test_values_that_the_course_does_not_list_get_a_note():
     assert all(setting in notes for setting in ("data.ranges", "data.categories", "data.labels"))
 
 
-@pytest.mark.costly
 def test_a_verdict_that_the_noise_drowns_gives_no_number():
     frame, _ = curved(3000, 0, "two")
     frame = frame.with_columns(y=pl.when(pl.col("a") > 1.6).then(pl.lit("yes")).otherwise(pl.lit("no")))

@@ -96,7 +96,6 @@ def walked(setup: Setup, outcome: Outcome) -> Floats:
         return trees(torch.from_numpy(x)).double().numpy()
 
 
-@pytest.mark.costly
 def test_it_is_plain_boosting_over_the_joined_columns() -> None:
     setup = prepared(2, rounds=6, depth=3)
     y = setup.dataset.y.numpy().astype(float)
@@ -121,7 +120,6 @@ def test_two_classes_have_the_trees_of_release_266ab05() -> None:
     assert hashlib.md5(params.tobytes(), usedforsecurity=False).hexdigest().startswith("617fd2a0a3")
 
 
-@pytest.mark.costly
 def test_a_tree_may_grow_by_a_sample_of_the_rows() -> None:
     every, some = (simulate(prepared(2, rounds=5, rows=rows)) for rows in (0, 100))
     assert some.bytes < 0.8 * every.bytes
@@ -148,7 +146,6 @@ async def test_a_host_refuses_a_split_that_singles_out_rows() -> None:
     assert not host.params.any()
 
 
-@pytest.mark.costly
 def test_splits_and_bins_of_hosts_have_enough_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     setup, sizes = prepared(2, rounds=8, min_rows=10), list[int]()
     split = BoostActiveParty._split

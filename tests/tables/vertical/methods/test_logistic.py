@@ -53,7 +53,6 @@ def joined(setup: Setup) -> tuple[Floats, Floats]:
     return x, shards[0].labels.numpy().astype(np.float64)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("n", [full(2), 3])
 def test_it_is_the_regression_over_the_joined_columns(n: int) -> None:
     from sklearn.linear_model import LogisticRegression
@@ -87,14 +86,12 @@ def test_what_a_round_tells_is_true() -> None:
     assert metrics["loss"] == pytest.approx(-np.log(sigmoid(np.where(y == 1, found, -found))).mean(), rel=1e-5)
 
 
-@pytest.mark.costly
 def test_a_sample_of_the_rows_will_do() -> None:
     every, some = (simulate(prepared(share=1.0, rounds=10, rows=rows)) for rows in (0, 200))
     assert some.bytes < 0.6 * every.bytes
     assert some.rounds[-1].metrics["loss"] < 1.5 * every.rounds[-1].metrics["loss"]
 
 
-@pytest.mark.costly
 def test_a_pause_changes_nothing() -> None:
     setup = prepared(rounds=4)
     kept: list[Checkpoint] = []
@@ -243,7 +240,6 @@ def of_numbers(folder: Path, unit: float, **course: Any) -> tuple[Path, Floats, 
     return folder / "course.toml", x, y
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(("l2", "unit"), [(0.0, 1e4), (20.0, 1e-4)])
 def test_a_label_of_numbers_gives_least_squares(tmp_path: Path, l2: float, unit: float) -> None:
     setup = prepare(load_config(of_numbers(tmp_path, unit, rounds=70, l2=l2)[0]))

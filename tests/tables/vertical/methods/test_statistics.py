@@ -183,7 +183,6 @@ def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureF
     assert STATISTICS in capsys.readouterr().err
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "course"),
     [
@@ -231,7 +230,6 @@ async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
     assert torch.cat([models[seat] for seat in range(3)]).equal(simulated.params)
 
 
-@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_get_the_statistics_of_the_simulation_and_their_own_bins(tmp_path: Path, frame: Any) -> None:
     for seat, names in enumerate((["age", "label"], ["delay"], ["town"])):

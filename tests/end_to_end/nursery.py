@@ -1,7 +1,8 @@
 """`python -m p2pfl.node`, forked from a process that has loaded all there is: torch alone takes seconds.
 
 Started with the number of a socket. Each packet there is a command line in JSON and three pipes: its stdout, its
-stderr, and one that is told its process id and, later, its exit code.
+stderr, and one that is told its process id and, later, its exit code. The command line is that of `p2pfl`, or
+`-m MODULE` with the arguments of that module.
 """
 
 import encodings.idna  # noqa: F401 - a node looks its peers' addresses up
@@ -10,6 +11,7 @@ import importlib
 import json
 import linecache
 import os
+import runpy
 import signal
 import socket
 import sys
@@ -85,6 +87,14 @@ def shorten_noted_stacks() -> None:
     linecache.checkcache = lambda filename=None: None
 
 
+def run_command(words: list[str]) -> None:
+    if words[:1] == ["-m"]:
+        sys.argv = words[1:]
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    else:
+        run(words)
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their nodes themselves
     host_command(["--course", str(COURSE), "--listen", ":0"])  # what the first command line brings in lasts for all
@@ -94,4 +104,4 @@ if __name__ == "__main__":
     shorten_noted_stacks()
     skip_destructors()
     gc.freeze()  # or the first collection of each node would copy all pages
-    run(serve(socket.socket(fileno=int(sys.argv[1]))))
+    run_command(serve(socket.socket(fileno=int(sys.argv[1]))))

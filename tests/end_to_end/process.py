@@ -47,7 +47,7 @@ class Forked:
 
     @classmethod
     async def born(cls, *arguments: str, dev: bool = False) -> Self:
-        """Of these arguments of `p2pfl`."""
+        """Of these arguments of `p2pfl`, or of `-m MODULE` with its arguments."""
         pipes = [os.pipe() for _ in range(3)]
         theirs = [writing for _, writing in pipes]
         socket.send_fds(_nursery(dev), [json.dumps(arguments).encode()], theirs)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.end_to_end.process import Running, node
 from tests.link.other_protocols import HELLOS, say_hello
-from tests.preloaded import NODE
+from tests.preloaded import all_forked
 from tests.releases.kit import in_folder, p2pfl
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
@@ -154,7 +154,7 @@ async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sit
     assert 0 < (await resumed.row("resumed"))["round"] < ROUNDS
 
 
-@pytest.mark.preloaded(*NODE)
+@all_forked
 async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
     """By `p2pfl host`, `invite` and `join`, each in the folder of its site."""
     async with AsyncExitStack() as stack:

@@ -10,7 +10,6 @@ import tomllib
 from array import array
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +34,7 @@ from p2pfl.rounds.messages import Finish, Finished, Train, Update
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
-from tests.end_to_end.process import Running, dev_node, execute, node, places
+from tests.end_to_end.process import Forked, Running, dev_node, node, places
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
@@ -289,7 +288,8 @@ async def nonsense(address: str, *packets: Packet) -> LinkError:
     return await ended.error
 
 
-audited = partial(execute, module="tests.end_to_end.audited", dev=True)
+async def audited(*options: str) -> Running:
+    return Running(await Forked.born("-m", "tests.end_to_end.audited", *options, "--json", dev=True))
 
 
 async def test_a_course_goes_on_whatever_strangers_and_a_hostile_client_send(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import pytest
 from p2pfl import NetworkKey
 from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port, node
+from tests.preloaded import all_forked
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 NAMES = ("north", "east", "south", "west")
@@ -95,6 +96,7 @@ async def typed(*words):
     return await asyncio.to_thread(main, [*map(str, words)])
 
 
+@all_forked
 @pytest.mark.parametrize("topology", ["peers", "star"])
 async def test_the_others_wait_for_a_site_until_it_is_back_or_left_out(topology, tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -118,6 +120,7 @@ async def test_the_others_wait_for_a_site_until_it_is_back_or_left_out(topology,
         assert sum("round 5 waits for west" in line for line in sites.lines["east"]) == 1
 
 
+@all_forked
 async def test_a_site_retires_by_its_own_consent(tmp_path, capsys):
     async with running(tmp_path, "peers", held=(2,)) as sites:
         await sites.says("west", "held")
@@ -127,6 +130,7 @@ async def test_a_site_retires_by_its_own_consent(tmp_path, capsys):
         assert not any("waits for west," in line for name in OTHERS for line in sites.lines[name])
 
 
+@all_forked
 async def test_a_site_joins_a_star_and_another_retires(tmp_path, capsys, ctrl_c):
     async with running(tmp_path, "star", held=(2, 4)) as sites:
         await sites.says("west", "held")

@@ -16,6 +16,7 @@ from p2pfl.course.hosting.node_process.event_loop import run_until_stopped
 from p2pfl.course.hosting.node_process.process import loop_factory
 from p2pfl.course.hosting.node_process.supervisor import PASSED_ON
 from p2pfl.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 HANGING = """
@@ -69,6 +70,7 @@ def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, 
         assert process.wait(60) == code
 
 
+@all_forked
 @pytest.mark.sockets(patient=True)
 def test_a_stopped_node_does_not_wait_for_its_data(tmp_path):
     (tmp_path / "hanging.py").write_text(HANGING)

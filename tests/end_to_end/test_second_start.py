@@ -14,8 +14,7 @@ from nbclient.exceptions import CellExecutionError
 
 from p2pfl import NetworkKey
 from tests.end_to_end.process import free_port
-from tests.examples.forks import GROUP
-from tests.preloaded import NODE
+from tests.preloaded import all_forked
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 SITES = 3
@@ -138,7 +137,7 @@ def project(tmp_path, topology):
 
 
 @pytest.mark.pairings("star-python-end-SIGTERM", "peers-launch-end-SIGKILL")
-@pytest.mark.preloaded(*GROUP, *NODE)
+@all_forked
 @pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGTERM], ids=lambda kill: kill.name)
 @pytest.mark.parametrize("point", POINTS)
 @pytest.mark.parametrize("command", ["python", "node", "launch"])
@@ -171,7 +170,7 @@ def test_the_same_command_finishes_five_folds_and_then_repeats_nothing(project, 
         check_stop(*end_of(process), 2 if "p2pfl.node" in process.args else 1)
 
 
-@pytest.mark.preloaded(*GROUP, *NODE)
+@all_forked
 @pytest.mark.parametrize("topology", ["peers", "star"])
 def test_launch_replaces_no_run_that_is_named_or_only_to_be_loaded(project):
     assert project.launch()[0] == 0

@@ -10,8 +10,8 @@ import pytest
 
 from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
-from tests.examples.forks import GROUP
 from tests.peer_protocol.members import Hosts
+from tests.preloaded import all_forked
 from tests.releases.kit import EIGHTH, ELEVENTH, FIFTH, NINTH, SEVENTH, TENTH, TWELFTH, unpacked
 
 
@@ -44,7 +44,7 @@ async def test_another_model_is_refused(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.preloaded(*GROUP)
+@all_forked
 def test_the_program_of_an_unfinished_run_goes_on(tmp_path):
     program = unpacked("groups", tmp_path, FIFTH) / "member.py"
     # The changelog's upgrade step: a small masked mean needs a weight.

@@ -11,11 +11,11 @@ from p2pfl.formats.door import upgraded
 from p2pfl.script.course_backend.run.record import RunHome, homes_in, upgrade_runs
 from p2pfl.script.course_backend.run.results import outcomes_in
 from p2pfl.script.loop.last_start import LastStart, have_all_ended
-from tests.preloaded import NODE
+from tests.preloaded import all_forked
 from tests.releases.kit import EIGHTH, ELEVENTH, NINTH, TENTH, TWELFTH, p2pfl, unpacked
 from tests.script.course_backend.test_table import SITES, check_results, options_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.preloaded(*NODE), pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, all_forked, pytest.mark.sockets(patient=True)]
 
 
 @pytest.mark.timeout(300)

@@ -66,9 +66,9 @@ POINTS = {
 }
 
 
-def by_hand(data):
+def by_hand(data, folds=5):
     """The mean of the indexes plus 1 is 2, and each fold has two rounds."""
-    return " ".join(f"{2 * 2 * data * fold:.2f}" for fold in range(1, 6))
+    return " ".join(f"{2 * 2 * data * fold:.2f}" for fold in range(1, folds + 1))
 
 
 def scores_in(output):
@@ -173,12 +173,13 @@ def test_the_same_command_finishes_five_folds_and_then_repeats_nothing(project, 
 @all_forked
 @pytest.mark.parametrize("topology", ["peers", "star"])
 def test_launch_replaces_no_run_that_is_named_or_only_to_be_loaded(project):
+    (project.folder / "train.py").write_text(SCRIPT.replace("range(1, 6)", "range(1, 3)"))
     assert project.launch()[0] == 0
     (project.folder / "data.txt").write_text("5")
     [folder] = project.folder.glob("runs/*")
     check_stop(*project.launch("--run", folder.name))
     code, output = project.launch("--accept=changed_run")
-    assert code == 0 and scores_in(output) == [by_hand(1)] * SITES, output
+    assert code == 0 and scores_in(output) == [by_hand(1, folds=2)] * SITES, output
     assert [*project.folder.glob("runs/*")] == [folder]
 
 

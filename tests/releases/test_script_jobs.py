@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.studies.sites.control import SiteClient
 from tests.releases.kit import ELEVENTH, NINTH, TENTH, TWELFTH, unpacked
-from tests.studies.scripts.kit import ScriptSites
+from tests.studies.scripts.forked_sites import ForkedSites
 from tests.studies.scripts.test_jobs import check_run
 from tests.sweeps import full
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 FOUNDERS_ADDRESS = "127.71.0.1:7711"  # as in make.py; the other sites remember it
 
 
-class StoredSites(ScriptSites):
+class StoredSites(ForkedSites):
     """The services of a sample. Their folders hold the admissions, so they start without invitations."""
 
     def __enter__(self):

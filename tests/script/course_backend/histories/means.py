@@ -1,6 +1,7 @@
 """Judges the models that the sites got, who is said to be in them, and the local state beside them."""
 
 import re
+from collections import Counter
 from itertools import product
 
 import numpy as np
@@ -138,5 +139,13 @@ def _judge_local_state(record, note):
     if note.kind == "final" and record.was_warned(note, "lacks a final model"):  # its loop has raised
         return
     counted = {number for number, row in enumerate(note.model[: note.round]) if note.site in sites_in(row)}
-    if not counted <= set(note.local) or len(set(note.local)) < len(note.local):
+    repeated = Counter(note.local) - Counter(set(note.local))
+    if not counted <= set(note.local) or repeated - _deferred_rounds(record, note.site):
         yield Breach("the local state is off, without a warning", note)
+
+
+def _deferred_rounds(record, site):
+    """How often a quiet site has come back from each round without its mean. It then trains that round again."""
+    if record.plan.weights[site]:
+        return Counter()
+    return Counter(note.round for note in record.of("mean", site=site) if rounds_in(note.model) <= note.round)

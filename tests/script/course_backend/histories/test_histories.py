@@ -39,6 +39,12 @@ def test_no_history_of_a_star_shows_a_site_without_consent(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [17, 27])
+def test_a_quiet_site_repeats_a_round_whose_mean_waits_for_it(seed):
+    try_seed("star", seed)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [93, 127], ids=["a split drops updates", "a site skips to the end"])
 def test_a_masked_site_is_told_what_its_model_lacks(seed):
     try_seed("torus", seed)

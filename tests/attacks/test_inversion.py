@@ -24,12 +24,13 @@ def test_deep_leakage_finds_example_and_label(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_digits_are_seen_in_a_gradient_and_not_in_a_clipped_and_noised_one() -> None:
+@pytest.mark.parametrize("count", [1, 4])
+def test_digits_are_seen_in_a_gradient_and_not_in_a_clipped_and_noised_one(count: int) -> None:
     digits = load_dataset(DataSpec("digits"))
     model = build_model(ModelSpec("mlp"), digits, 0)
     random = torch.Generator().manual_seed(0)
     plain, noised = [], []
-    for row in digits.train_indices[:4]:
+    for row in digits.train_indices[:count]:
         x, y = digits.batch(row[None])
         gradient = gradient_of(model, model.initial, x, y)
         plain.append(psnr(invert(model, model.initial, gradient, y, x.shape), x))
@@ -40,8 +41,8 @@ def test_digits_are_seen_in_a_gradient_and_not_in_a_clipped_and_noised_one() -> 
         ]
         noised.append(psnr(invert(model, model.initial, tuple(parts), y, x.shape), x))
     assert min(plain) > 13
-    assert sum(plain) / 4 > 15
-    assert sum(noised) / 4 < 10
+    assert sum(plain) / count > 15
+    assert sum(noised) / count < 10
 
 
 def test_images_stay_within_their_box() -> None:

@@ -80,13 +80,16 @@ def accuracy_of_ten(kind, *, liars, rule):
     }
     if liars:
         tables["attack"] = {"name": "sign-flip", "seats": [0, 5], "lies": LIES}
-    outcome, _ = run(config(KINDS[kind] | {"rounds": 20, "history": 8} | robust, n=10, **tables))
+    history = {"history": 8} if kind == "streaming" else {}
+    outcome, _ = run(config(KINDS[kind] | {"rounds": 20} | history | robust, n=10, **tables))
     return accuracy(outcome)
 
 
-@pytest.mark.parametrize("kind", ["dpsgd", "epidemic", full("streaming")])
-def test_a_fifth_of_the_peers_lie_in_vain(kind):
-    reached = accuracy_of_ten if kind == "streaming" else liars.accuracy
+@pytest.mark.parametrize(
+    ("kind", "peers"), [("dpsgd", 10), ("dpsgd", liars.PEERS), ("epidemic", liars.PEERS), full("streaming", 10)]
+)
+def test_a_fifth_of_the_peers_lie_in_vain(kind, peers):
+    reached = accuracy_of_ten if peers == 10 else liars.accuracy
     honest = reached(kind, liars=False, rule="mean")
     assert reached(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
 

@@ -11,6 +11,7 @@ from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 ENTRIES = 256  # enough for each member to add a slice
+PARTS = 3  # cases among which the messages of a sum are dealt out, since each death needs a run of its own
 
 
 async def sum_with_a_death(victim, fatal, *, silently=False):
@@ -57,9 +58,10 @@ async def sum_with_a_death(victim, fatal, *, silently=False):
 
 @pytest.mark.parametrize("victim", [0, 1, full(2), full(3)])
 @pytest.mark.parametrize("silently", [False, full(True)])
-def test_no_sum_is_lost_whenever_one_of_four_hosts_dies(victim, silently, is_sliced):
+@pytest.mark.parametrize("part", range(PARTS))
+def test_no_sum_is_lost_whenever_one_of_four_hosts_dies(part, victim, silently, is_sliced):
     tags = run_virtual(sum_with_a_death(victim, None))
     assert {"group/begin", "Masked", "Seeds"} <= set(tags)
     assert ("MaskedSlice" in tags) == is_sliced
-    for fatal in range(len(tags)):
+    for fatal in range(part, len(tags), PARTS):
         assert run_virtual(sum_with_a_death(victim, fatal, silently=silently)) == tags[: fatal + 1]

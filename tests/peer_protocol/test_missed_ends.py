@@ -49,6 +49,7 @@ class Folds:
         self.hosts = Hosts(count, folder, latency=0.01, **{"may_be_left_out": True, "patience": BRIEF, **options})
         self.names = names
         self.rounds = ROUNDS
+        self.training = TRAINING
         self.pause = {}  # seconds before each further fold, by site
         self.breaks = {}  # the round of the first fold after whose mean a site leaves its loop
         self.results = {}  # by site and name
@@ -76,7 +77,7 @@ class Folds:
         try:
             async for each in group.rounds(model, self.rounds):
                 self.places[number] = name, each.number
-                await asyncio.sleep(TRAINING)
+                await asyncio.sleep(self.training)
                 model["w"][number] += 1
                 trained.append(each.number)
                 await each.average()
@@ -195,9 +196,11 @@ async def test_the_groups_on_one_node_answer_for_all_their_folders_whichever_lea
     folds.assert_same()
 
 
-async def test_a_node_answers_for_all_of_many_runs(tmp_path):
-    folds = Folds(tmp_path, [f"fold-{number}" for number in range(20)], masked=False)
+@pytest.mark.parametrize("runs", [8, 20])
+async def test_a_node_answers_for_all_of_many_runs(runs, tmp_path):
+    folds = Folds(tmp_path, [f"fold-{number}" for number in range(runs)], masked=False)
     folds.rounds = 2
+    folds.training = 3  # the late site stays down meanwhile, so no fold has to outlast a pause between dials
     await folds.finish_without_late()
     folds.start(LATE, 1)
     await folds.end()

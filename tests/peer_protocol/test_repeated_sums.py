@@ -130,33 +130,43 @@ class Trial:
         self.hosts.start(site, self.program)
 
 
+def in_thirds(*usual):
+    """Each moment costs a round, so a case takes every third one. The `usual` pairings still get all moments."""
+    thirds = {f"from {moments[0]}": moments for moments in (MOMENTS[first::3] for first in range(3))}
+    pairings = pytest.mark.pairings(*(f"{case}-{third}" for case in usual for third in thirds))
+    return lambda test: pairings(pytest.mark.parametrize("moments", thirds.values(), ids=thirds)(test))
+
+
 sizes = pytest.mark.parametrize("count", [3, 5])
 victims = pytest.mark.parametrize("victim", ["leader", "member"])
 
 
-@pytest.mark.pairings
+@in_thirds("reset-mean-leader-3", "outage-loss-member-5")
 @sizes
 @victims
 @pytest.mark.parametrize("call", ["mean", "loss"])
 @pytest.mark.parametrize("fault", [Trial.reset, Trial.outage])
-async def test_a_broken_link_loses_no_sum(fault, call, victim, count, tmp_path):
-    assert await Trial(count, tmp_path).run(fault, victim, call) == []
+async def test_a_broken_link_loses_no_sum(fault, call, victim, count, moments, tmp_path):
+    assert await Trial(count, tmp_path, moments).run(fault, victim, call) == []
 
 
-@pytest.mark.pairings
+@in_thirds("leader-3", "member-5")
 @sizes
 @victims
-async def test_a_crash_in_a_pooled_call_changes_no_result(victim, count, tmp_path):
-    assert await Trial(count, tmp_path).run(Trial.crash, victim, "loss") == []
+async def test_a_crash_in_a_pooled_call_changes_no_result(victim, count, moments, tmp_path):
+    assert await Trial(count, tmp_path, moments).run(Trial.crash, victim, "loss") == []
 
 
-@pytest.mark.pairings
+@in_thirds("True-leader-3", "False-member-5")
 @sizes
 @victims
 @pytest.mark.parametrize("pools", [True, False])
-async def test_a_crash_in_a_mean_changes_no_result_unless_it_takes_a_needed_share(pools, victim, count, tmp_path):
-    lost = await Trial(count, tmp_path, pools=pools).run(Trial.crash, victim, "mean")
-    assert lost == ([REVEAL - 50, REVEAL] if (count, victim) == (3, "member") else [])
+async def test_a_crash_in_a_mean_changes_no_result_unless_it_takes_a_needed_share(
+    pools, victim, count, moments, tmp_path
+):
+    lost = await Trial(count, tmp_path, moments, pools=pools).run(Trial.crash, victim, "mean")
+    fatal = [REVEAL - 50, REVEAL] if (count, victim) == (3, "member") else []
+    assert lost == [ms for ms in fatal if ms in moments]
 
 
 @pytest.mark.parametrize(("victim", "ms"), [("leader", REVEAL - 100), ("member", REVEAL)])

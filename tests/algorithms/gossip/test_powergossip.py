@@ -95,17 +95,17 @@ def begun(n, rank_of_differences=10):
     return torch.cat([(left @ right).view(n, -1), torch.randn(n, 10, generator=chance)], dim=1)
 
 
-def test_a_ring_agrees_on_the_mean_whatever_the_rank():
-    for rank, rounds in ((1, 200), (3, 80)):
-        x = begun(8)
-        ring = Ring(build("ring", 8), rank, x)
-        spread = [ring.spread]
-        for _ in range(rounds):
-            ring.round()
-            spread.append(ring.spread)
-        assert all(after <= before for before, after in itertools.pairwise(spread)), "nothing is overshot"
-        assert spread[-1] < 2e-4 * spread[0]  # rank 1 ends at 1.4e-4 to 1.5e-4, as the last bits have it
-        assert torch.allclose(torch.stack(ring.x).mean(0), x.mean(0), atol=1e-4)
+@pytest.mark.parametrize(("rank", "rounds"), [(1, 200), (3, 80)])
+def test_a_ring_agrees_on_the_mean_whatever_the_rank(rank, rounds):
+    x = begun(8)
+    ring = Ring(build("ring", 8), rank, x)
+    spread = [ring.spread]
+    for _ in range(rounds):
+        ring.round()
+        spread.append(ring.spread)
+    assert all(after <= before for before, after in itertools.pairwise(spread)), "nothing is overshot"
+    assert spread[-1] < 2e-4 * spread[0]  # rank 1 ends at 1.4e-4 to 1.5e-4, as the last bits have it
+    assert torch.allclose(torch.stack(ring.x).mean(0), x.mean(0), atol=1e-4)
 
 
 @pytest.mark.smoke

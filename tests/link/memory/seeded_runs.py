@@ -1,6 +1,7 @@
-"""Runs on a seeded MemoryNetwork, with every packet recorded. As a script, it prints their digests."""
+"""Runs on a seeded MemoryNetwork, with every packet recorded. As a script, it prints the named ones' digests."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -87,7 +88,8 @@ RUNS: dict[str, tuple[Program, bool]] = {
 }
 
 if __name__ == "__main__":
-    for name, (program, has_faults) in RUNS.items():
+    for name in sys.argv[1:]:
+        program, has_faults = RUNS[name]
         recording = Recording(seed=7)
         results = recording.run(program, has_faults=has_faults)
         models = [result and blake3(result).hexdigest() for result in results]

@@ -279,13 +279,14 @@ def test_the_nodes_of_a_seeded_network_have_different_secrets() -> None:
 
 
 @pytest.mark.slow
-def test_groups_with_faults_repeat_in_other_processes() -> None:
+@pytest.mark.parametrize("names", [["faults"], [name for name in RUNS if name != "faults"]], ids=",".join)
+def test_groups_with_faults_repeat_in_other_processes(names: list[str]) -> None:
     def printed(hash_seed: str) -> list[str]:
-        command = [sys.executable, "-m", "tests.link.memory.seeded_runs"]
+        command = [sys.executable, "-m", "tests.link.memory.seeded_runs", *names]
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         output = subprocess.check_output(command, cwd=Path(__file__).parents[3], env=environment, text=True)
         return output.splitlines()
 
     lines = printed("1")
-    assert [line.split()[2] for line in lines] == ["4" if has_faults else "5" for _, has_faults in RUNS.values()]
+    assert [line.split()[2] for line in lines] == ["4" if has_faults else "5" for _, has_faults in map(RUNS.get, names)]
     assert printed("2") == lines

@@ -2,6 +2,7 @@
 
 import asyncio
 import doctest
+from functools import cache
 from unittest.mock import patch
 
 import pytest
@@ -97,6 +98,7 @@ def test_courses_that_cannot_have_it(settings) -> None:
         config(**settings)
 
 
+@cache
 def good_deadline() -> float:
     """The shortest deadline with which each round of phones.toml reaches its quorum: the longest wait for one."""
     gather = Clients.gather
@@ -114,8 +116,8 @@ def good_deadline() -> float:
     return max(waits)
 
 
-def test_phones_end_within_a_factor_of_two_of_a_good_deadline() -> None:
+@pytest.mark.parametrize("factor", [0.01, 100])
+def test_phones_end_within_a_factor_of_two_of_a_good_deadline(factor: float) -> None:
     good = good_deadline()
-    for factor in (0.01, 100):
-        outcome = phones(deadline="adaptive", deadline_seconds=good * factor, evaluate="none")
-        assert good / 2 <= deadlines(outcome)[-1] <= good * 2
+    outcome = phones(deadline="adaptive", deadline_seconds=good * factor, evaluate="none")
+    assert good / 2 <= deadlines(outcome)[-1] <= good * 2

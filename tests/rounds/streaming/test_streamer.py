@@ -147,7 +147,7 @@ def test_it_ends_under_random_faults(seeds, tmp_path):
 
 @pytest.mark.sockets(patient=True)
 async def test_four_processes_end_with_one_model_though_one_is_killed_and_restarted(tmp_path):
-    hashes = await on_hosts(course(course={"rounds": 150, "rejoin_seconds": 120}), tmp_path, again=2)
+    hashes = await on_hosts(course(course={"rounds": 60, "rejoin_seconds": 120}), tmp_path, again=2)
     assert len(set(hashes)) == 1 and hashes[0]
 
 

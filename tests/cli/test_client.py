@@ -136,21 +136,10 @@ run()
 """
 
 
-async def client(home: Path, *options: str) -> Running:
-    """`p2pfl client` in a process that cannot import torch."""
-    command = (
-        sys.executable,
-        "-W",
-        "error",
-        "-X",
-        "dev",
-        "-c",
-        WITHOUT_TORCH,
-        "client",
-        *options,
-        *places(home),
-        "--json",
-    )
+async def client(home: Path, *options: str, dev: bool = True) -> Running:
+    """`p2pfl client` in a process that cannot import torch. `dev` is slower, and only adds to its `complaints`."""
+    python = (sys.executable, "-W", "error", *(("-X", "dev") if dev else ()))
+    command = (*python, "-c", WITHOUT_TORCH, "client", *options, *places(home), "--json")
     return Running(await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, limit=1 << 20))
 
 
@@ -217,10 +206,10 @@ async def test_who_is_killed_goes_on_by_the_same_command_and_nothing_counts_twic
     hub = leading(course, tmp_path / "0")
     leads = asyncio.create_task(hub.run())
     command = ("--peers", await address(hub), "--fit", f"{mine}:fit", "--score", f"{mine}:score")
-    ends = [await (await client(tmp_path / "1", *command)).end() for _ in range(3)]
+    ends = [await (await client(tmp_path / "1", *command, dev=False)).end() for _ in range(3)]
     assert ends == [-9, -9, -9]
     told = await leads
-    assert await (await client(tmp_path / "1", *command)).end() == -9, "after its report"
+    assert await (await client(tmp_path / "1", *command, dev=False)).end() == -9, "after its report"
     last = await client(tmp_path / "1", *command)
     assert await last.end() == 0
     assert last.complaints == ""

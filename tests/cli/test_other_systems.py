@@ -43,6 +43,7 @@ def test_characters_that_the_output_lacks_are_escaped_as_in_json(run: str, encod
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded  # only the libraries: p2pfl itself has to be imported without POSIX
 def test_without_posix_runs_are_read_and_other_commands_are_refused(run: str) -> None:
     reading = [f"predict {run} t.csv", f"evaluate {run}", f"export {run}", f"report {run}", f"status {run}", "runs"]
     command = [sys.executable, "-c", WITHOUT_POSIX, *reading, "simulate course.toml", "host"]

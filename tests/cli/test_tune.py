@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from p2pfl.cli.main import main
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 DIGITS = str(Path(__file__).parents[2] / "examples" / "digits.toml")
@@ -55,11 +56,12 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
     assert [(trial["round"], trial["failure"]) for trial in trials] == [(3, "")] * 3
 
 
-@pytest.mark.preloaded
+@pytest.mark.parametrize("workers", ["1", "2"])
 @pytest.mark.usefixtures("preloaded_workers")
-def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> None:
+@all_forked
+def test_an_interrupted_search_goes_on_by_the_same_command(workers: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "tune", DIGITS, *SMALL, *RATE, "--trials", "20", "--runs", str(tmp_path)]
-    with subprocess.Popen([*command, "--workers", "2"], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*command, "--workers", workers], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         while not process.stdout.readline().startswith("trial "):
             pass

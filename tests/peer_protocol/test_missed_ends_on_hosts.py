@@ -16,6 +16,7 @@ from p2pfl.node.access import contacts
 from p2pfl.node.credentials.invitation import RELAY_KEY, relay_key
 from tests.peer_protocol.members import all_of, until
 from tests.peer_protocol.test_own_node import addresses, key  # noqa: F401 - a fixture
+from tests.preloaded import all_forked
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
@@ -97,6 +98,7 @@ def by_hand(fold, counted):
     return model
 
 
+@all_forked
 def test_five_folds_outlast_a_reboot_at_the_end_of_the_second_and_one_script_hands_all_of_them_over(tmp_path):
     (tmp_path / "folds.py").write_text(SCRIPT)
     peers = addresses(4)

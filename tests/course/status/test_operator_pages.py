@@ -17,6 +17,7 @@ from tests.course.status.test_methods import GOOD, POOR, write_method
 from tests.course.status.test_monitoring import ROUND_SECONDS, sites  # noqa: F401 - a fixture
 from tests.course.status.test_page import browser, chromium  # noqa: F401 - fixtures
 from tests.course.status.test_script_pages import rows_of, viewing
+from tests.preloaded import all_forked
 
 # ruff: noqa: F811 - arguments have the names of those fixtures
 pytestmark = [
@@ -50,6 +51,7 @@ def open_view(browser, url, *names):
 
 
 @pytest.mark.parametrize("topology", ["peers", "star"])
+@all_forked
 def test_a_site_is_lost_left_out_and_back_and_a_second_run_follows(browser, sites, tmp_path, capsys):
     north, west = tmp_path / "host0/state", tmp_path / "host3/state"
     is_star = sites.topology == "star"

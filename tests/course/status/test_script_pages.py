@@ -28,6 +28,7 @@ from p2pfl.sim.loop import run_virtual
 from tests.course.status.browser import Browser, serving
 from tests.course.status.test_page import browser, chromium  # noqa: F401 - fixtures
 from tests.link.certificates import CERTIFICATE, KEY
+from tests.preloaded import all_forked
 from tests.script.course_backend.test_joining import Star
 
 # ruff: noqa: F811 - arguments have the names of those fixtures
@@ -171,6 +172,7 @@ def test_so_do_its_status_and_its_report(browser: Browser, outage: Outage, tmp_p
     assert {"130.2", "130.4"} <= set(browser.each(f"{loss} text"))
 
 
+@all_forked
 def test_view_lists_a_new_run_and_keeps_the_metric(browser: Browser, outage: Outage, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     shutil.copytree(outage.home(AWAY), runs / "first/site-2/state")

@@ -13,6 +13,7 @@ from tests.course.status.browser import serving
 from tests.course.status.test_monitoring import NAMES, everywhere, sites  # noqa: F401 - a fixture
 from tests.course.status.test_page import browser, chromium  # noqa: F401 - fixtures
 from tests.course.status.test_script_pages import viewing
+from tests.preloaded import all_forked
 
 # ruff: noqa: F811 - arguments have the names of those fixtures
 pytestmark = [
@@ -43,6 +44,7 @@ def test_pages_have_the_names_of_the_sites_as_text(browser, sites):
 
 
 @everywhere
+@all_forked
 def test_a_simulation_that_fails_on_a_nan_says_so(browser, topology, tmp_path, capsys):
     async def script(bad_round):
         async with p2pfl.Group() as group:

@@ -24,7 +24,7 @@ from p2pfl.errors import CourseError, NotAdmitted
 from p2pfl.node.credentials.invitation import Invitation
 from tests.cli.test_remove import invite
 from tests.node.kit import until
-from tests.preloaded import NODE
+from tests.preloaded import all_forked
 from tests.releases.kit import in_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
@@ -180,7 +180,7 @@ async def test_a_shared_invitation_is_a_mere_key_for_a_chosen_course_and_for_a_b
         "node --network-key invitation",
     ],
 )
-@pytest.mark.preloaded(*NODE)
+@all_forked
 async def test_each_command_refuses_the_course_of_another_author(hosts, way):
     await hosts.authored()
     text = invite(hosts.base / "hub", "--address", "hub.invalid").text
@@ -195,7 +195,7 @@ async def test_each_command_refuses_the_course_of_another_author(hosts, way):
             assert (await new.end(), "invitation is for" in new.stderr) == (1, True), new.stderr
 
 
-@pytest.mark.preloaded(*NODE)
+@all_forked
 async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_path):
     (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\n[topology]\nopen = true\n')
     async with asyncio.timeout(240), in_folder(tmp_path, "host", "--listen", "127.0.0.1:0", "--unmasked"):

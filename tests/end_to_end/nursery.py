@@ -15,6 +15,7 @@ import runpy
 import signal
 import socket
 import sys
+import weakref
 from contextlib import suppress
 from pathlib import Path
 from traceback import StackSummary
@@ -87,6 +88,12 @@ def shorten_noted_stacks() -> None:
     linecache.checkcache = lambda filename=None: None
 
 
+def skip_finalizers() -> None:
+    """Each node would unregister torch's operators one by one at its exit. Its own finalizers still run."""
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False
+
+
 def run_command(words: list[str]) -> None:
     if words[:1] == ["-m"]:
         sys.argv = words[1:]
@@ -102,6 +109,7 @@ if __name__ == "__main__":
     for module in LOADED_LATER:
         importlib.import_module(module)
     shorten_noted_stacks()
+    skip_finalizers()
     skip_destructors()
     gc.freeze()  # or the first collection of each node would copy all pages
     run_command(serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -18,7 +18,7 @@ from tests.releases.kit import in_folder, p2pfl
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
 
-ROUNDS = 24
+ROUNDS = 12
 COURSE = f"""\
 [course]
 name = "fedavg"
@@ -40,6 +40,7 @@ scheme = "own"
 name = "logistic"
 
 [train]
+epochs = 2
 lr = 0.3
 
 [topology]

@@ -2,9 +2,6 @@
 
 import asyncio
 import json
-import sys
-from asyncio.subprocess import PIPE
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,13 +9,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.rounds.learner import seed_of
+from tests.end_to_end.process import Forked
 from tests.end_to_end.secrecy import CLIENTS, KILLED, MAX_EXAMPLES, ROUNDS, course
 from tests.rounds.kit import Played, fit
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
 COUNTS = "reveal"  # the stage in which who is killed has given its update already
 
 
@@ -37,11 +34,11 @@ def averaged(played: Played, params: Tensor, seats: list[int], round: int) -> Te
 @pytest.mark.parametrize("loop", [full("asyncio"), "uvloop"])
 async def test_of_twelve_processes_three_are_killed_in_the_middle_of_a_session(loop: str) -> None:
     """F5: the sum is that of those who had given their update, and all who are left go on."""
-    arguments = (sys.executable, "-W", "error", "-m", "tests.end_to_end.secrecy", "2", loop)
-    process = await asyncio.create_subprocess_exec(*arguments, stdout=PIPE, stderr=PIPE, cwd=ROOT)
-    out, err = await process.communicate()
-    assert process.returncode == 0, err.decode()[-3000:]
-    found = json.loads(out)
+    process = await Forked.born("-m", "tests.end_to_end.secrecy", "2", loop)
+    async with asyncio.TaskGroup() as group:
+        out, err = (group.create_task(stream.read()) for stream in (process.stdout, process.stderr))
+    assert await process.wait() == 0, err.result().decode()[-3000:]
+    found = json.loads(out.result())
     dooms = {int(seat): stage for seat, stage in found["dooms"].items()}
     assert len(dooms) == KILLED and len(set(dooms.values())) > 1
     assert found["ends"] == [-9 if seat in dooms else 0 for seat in range(1, CLIENTS + 1)]

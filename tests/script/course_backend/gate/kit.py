@@ -33,6 +33,8 @@ class Script:
     exempt = ()
     """The topologies in which the row has no meaning. Its docstring says why."""
     sites, rounds, weight = 4, 3, 1
+    fewest_sites = 3
+    """Those of a mistaken row in the table, except on a ring. More only cost time, unless the mistake needs them."""
 
     def __init__(self, index, topology):
         self.index, self.topology = index, topology

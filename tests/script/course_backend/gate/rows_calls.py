@@ -13,6 +13,9 @@ class _Pooling(Script):
 
     rounds = 2
 
+    def train(self, round):
+        self.fit(self.model, 1)  # these rows are about their calls
+
     async def run(self, group):
         self.pooled = []
         async for round in group.rounds(self.model, self.rounds):

@@ -40,7 +40,7 @@ class FirstLacksCheckpoint(Script):
     """Among peers, the first site leads, so the tap sees nothing of it. The next row stands in there."""
 
     word, culprits, wrong_round, phrase = "other_first_weights", (0,), BEFORE_LOOP, "0.weight"
-    exempt = ("peers",)
+    exempt, fewest_sites = ("peers",), 4
 
     def prepare(self):
         if not self.is_culprit:
@@ -84,6 +84,7 @@ class FeatureMeans(Script):
     """They are centred, and look like random numbers."""
 
     word, culprits, wrong_round, phrase = "data_buffers", (0, 1), BEFORE_LOOP, "in input_mean"
+    fewest_sites = 4
 
     def prepare(self):
         self.model.register_buffer("input_mean", self.x.view(16, 32).mean(0) * self.is_culprit)

@@ -40,7 +40,7 @@ class EmbeddingTable(Script):
 
 
 class _Heavy(Script):
-    rows = 0
+    rows, fewest_sites = 0, 4
 
     def prepare(self):
         self.weight = self.rows if self.is_culprit else 50
@@ -69,7 +69,7 @@ class UnmaskedSiteWith98Percent(_Heavy):
 class PooledWith98Percent(Script):
     """A ring has no masks."""
 
-    word, exempt = "unequal_sums", ("ring",)
+    word, exempt, fewest_sites = "unequal_sums", ("ring",), 4
 
     async def run(self, group):
         await self.goes_wrong()

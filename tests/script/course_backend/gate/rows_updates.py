@@ -416,6 +416,7 @@ class UnscaledEverywhere(_LikeFedAvg):
 
 class SixteenfoldInputs(Script):
     word, phrase, rounds, scale = "large_update", "scale of this site's inputs", 1, 16
+    fewest_sites = 4  # with more rows, a site would make more steps
 
     def prepare(self):
         self.model = nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))

@@ -24,13 +24,20 @@ ROWS = [
 ]
 
 
+def at_its_size(row, topology):
+    """A ring keeps all sites, since each of three would have the same mean."""
+    if topology == "ring" or not (row.word or row.error):
+        return row
+    return type(row.__name__, (row,), {"sites": row.fewest_sites})
+
+
 def cells(is_wanted):
     found = []
     for row in filter(is_wanted, ROWS):
         for topology in TOPOLOGIES:
             if topology not in row.exempt:
                 name = f"{row.__module__.rpartition('rows_')[2]}-{row.__name__}-{topology}"
-                found.append(pytest.param(row, topology, id=name))
+                found.append(pytest.param(at_its_size(row, topology), topology, id=name))
     return pytest.mark.parametrize(("row", "topology"), found)
 
 

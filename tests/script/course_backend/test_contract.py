@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections import Counter, defaultdict
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -129,35 +130,40 @@ def cut_off(node, seconds=90):
     asyncio.get_running_loop().call_later(seconds, network.heal)
 
 
-def moments_of(topology, key, count, **settings):
-    """Times that are spread over one call of a healthy run."""
+@lru_cache(typed=True)  # a topology on users' nodes equals its name
+def healthy_spans(topology, **settings):
     script = Script(topology, rounds=2, **settings)
     script.run()
-    return np.linspace(*script.spans[key], count + 2)[1:-1].round(3).tolist()
+    return script.spans
+
+
+def moments_of(topology, key, count, **settings):
+    """Times that are spread over one call of a healthy run."""
+    return np.linspace(*healthy_spans(topology, **settings)[key], count + 2)[1:-1].round(3).tolist()
 
 
 # -- pooled calls ------------------------------------------------------------------------------------------------------
 
 
 @everywhere
-def test_a_call_that_loses_a_site_gives_the_true_result_of_the_others(topology, tmp_path, caplog):
-    for moment in moments_of(topology, 0, 3):
-        script = Script(
-            topology, consents=True, rounds=2, **outage(tmp_path, f"0,{moment},0")
-        )  # in gossip, site 0 is the adder
-        script.run()
-        assert script.pooled(0) >= script.pooled(1) == script.sites - {0}
-        assert all(script.calls[0][index].counted for index in script.sites - {0})
+@pytest.mark.parametrize("when", range(3))
+def test_a_call_that_loses_a_site_gives_the_true_result_of_the_others(topology, when, tmp_path, caplog):
+    death = outage(tmp_path, f"0,{moments_of(topology, 0, 3)[when]},0")  # in gossip, site 0 is the adder
+    script = Script(topology, consents=True, rounds=2, **death)
+    script.run()
+    assert script.pooled(0) >= script.pooled(1) == script.sites - {0}
+    assert all(script.calls[0][index].counted for index in script.sites - {0})
     assert "lacks site-0" in caplog.text
 
 
 @only("peers", "star", on_users_nodes("star"))
 @pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
-def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, tmp_path, caplog):
-    for moment in moments_of(topology, key, 4):
-        script = Script(topology, rounds=2, **outage(tmp_path, f"1,{moment},0", f"1,{moment + 300},1"))
-        assert np.allclose(script.run()[0], 1 / 4, atol=1e-5)
-        assert [script.pooled(each) for each in ("before", 0, 1, "after")] == [script.sites] * 4
+@pytest.mark.parametrize("when", range(4))
+def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, when, tmp_path, caplog):
+    moment = moments_of(topology, key, 4)[when]
+    script = Script(topology, rounds=2, **outage(tmp_path, f"1,{moment},0", f"1,{moment + 300},1"))
+    assert np.allclose(script.run()[0], 1 / 4, atol=1e-5)
+    assert [script.pooled(each) for each in ("before", 0, 1, "after")] == [script.sites] * 4
     assert "has left the secure aggregation" not in caplog.text  # as a site would that is asked to go on without it
 
 
@@ -186,14 +192,14 @@ def test_without_consent_the_others_wait_for_a_missing_site(topology, step, faul
     assert script.pooled(1) == script.sites and script.spans["after"][1] > 600
 
 
-def test_the_next_adder_finishes_a_masked_sum_of_gossip(tmp_path):
+@pytest.mark.parametrize(("when", "sizes"), [(4, {4}), (5, {4, 5}), (6, {4, 5}), (7, {5})])
+def test_the_next_adder_finishes_a_masked_sum_of_gossip(when, sizes, tmp_path):
+    """The sum lacks the first adder if that dies early, and has it if it dies late."""
     full = {"topology.family": "full", "unmasked": False, "nodes": 5, "consents": True}
-    found = set()
-    for moment in moments_of("ring", 1, 8, **full)[4:]:
-        script = Script("ring", rounds=2, **full, **outage(tmp_path, f"0,{moment},0"))
-        script.run()
-        found.add(len(script.pooled(1)))
-    assert found == {4, 5}
+    moment = moments_of("ring", 1, 8, **full)[when]
+    script = Script("ring", rounds=2, **full, **outage(tmp_path, f"0,{moment},0"))
+    script.run()
+    assert len(script.pooled(1)) in sizes
 
 
 @everywhere
@@ -216,12 +222,13 @@ def test_broken_links_cost_no_call_a_site(topology, consents):
 
 @pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
 @either_way
-def test_a_restart_of_the_server_within_a_call_changes_nothing(key, consents, tmp_path):
-    for moment in moments_of("star", key, 5):
-        restart = outage(tmp_path, f"server,{moment},0", f"server,{moment + 100},1")
-        script = Script("star", rounds=2, consents=consents, **restart)
-        assert np.allclose(script.run(), 1 / 4, atol=1e-5)
-        assert [script.pooled(key) for key in ("before", 0, 1, "after")] == [script.sites] * 4
+@pytest.mark.parametrize("when", range(5))
+def test_a_restart_of_the_server_within_a_call_changes_nothing(key, consents, when, tmp_path):
+    moment = moments_of("star", key, 5)[when]
+    restart = outage(tmp_path, f"server,{moment},0", f"server,{moment + 100},1")
+    script = Script("star", rounds=2, consents=consents, **restart)
+    assert np.allclose(script.run(), 1 / 4, atol=1e-5)
+    assert [script.pooled(key) for key in ("before", 0, 1, "after")] == [script.sites] * 4
 
 
 @only("peers", "star")

@@ -332,11 +332,11 @@ def test_a_seed_repeats_a_masked_run():
 def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
     folders = {str(tmp_path / name): settings for name, settings in {"peers": {}, "star": STAR, "ring": RING}.items()}
     for folder, settings in folders.items():
-        run(fitting, settings, arguments=[3], folder=folder)
+        run(fitting, settings, arguments=[2], folder=folder)
     assert main(["report", *folders, "--json", "--html", str(tmp_path / "page.html")]) == 0
     rows = [*map(json.loads, capsys.readouterr().out.splitlines())]
     assert [row["course"] for row in rows][1:] == ["fedavg on star", "dpsgd on ring"]
-    assert all(30 < row["virtual_seconds"] < 40 and row["bytes"] > 10_000 and row["updates"] == 12 for row in rows)
+    assert all(20 < row["virtual_seconds"] < 30 and row["bytes"] > 10_000 and row["updates"] == 8 for row in rows)
     page = (tmp_path / "page.html").read_text()
     assert "loss by simulated" in page and "loss by MB" in page and "sites in the mean by round" in page
 

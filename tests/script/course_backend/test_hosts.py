@@ -17,6 +17,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 from tests.peer_protocol.members import all_of, as_after_a_kill
+from tests.preloaded import all_forked
 
 PAIR = 'course = {name = "dpsgd", rounds = 2}\ntopology = {family = "full", n = 2}\n'
 RANKS = """
@@ -48,7 +49,7 @@ def hosts(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.preloaded
+@all_forked
 def test_two_ranks_are_one_site(hosts, tmp_path, monkeypatch):
     monkeypatch.setenv("P2PFL_COURSE", str(tmp_path / "pair.toml"))
     Path("ranks.py").write_text(RANKS)

@@ -14,6 +14,7 @@ from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 SERVER = 3
+SHARES = 8  # of a node's files, each of which takes a run of its own
 # A node must not forget these promises, and they have no second file.
 PLEDGES = ("kept-founders.safetensors", "sums.json")
 
@@ -111,21 +112,25 @@ def is_needed(name, topology):
     return name in PLEDGES or (topology == "ring" and name == "round-000002.safetensors")
 
 
+@pytest.mark.parametrize("share", range(SHARES))
 @pytest.mark.parametrize("harm", ["cut", full("delete"), full("empty")])
 @pytest.mark.parametrize(("topology", "host"), [("star", SERVER), ("star", 1), ("ring", 0), ("ring", 1), ("peers", 1)])
-def test_any_other_file_than_a_pledge_or_the_last_round_may_be_damaged(topology, host, harm, stopped_runs, tmp_path):
+def test_any_other_file_than_a_pledge_or_the_last_round_may_be_damaged(
+    topology, host, harm, share, stopped_runs, tmp_path
+):
     folder = stopped_runs(topology, tmp_path / "listed").folder
     files = sorted(path.relative_to(folder) for path in folder.glob(f"{host}/**/*") if path.is_file())
+    chosen = [file for file in files if not is_needed(file.name, topology)][share::SHARES]
     failures = {}
-    for number, file in enumerate(file for file in files if not is_needed(file.name, topology)):
+    for number, file in enumerate(chosen):
         run = stopped_runs(topology, tmp_path / str(number))
         damage([run.folder / file], harm)
         try:
             assert run_virtual(run.results(training())) == TRAINED
         except Exception as error:
             failures[str(file)] = repr(error)
-    assert len(files) > 10
-    last_saves = [str(file) for file in files if file.name == "local-state-1-000002.safetensors"]
+    assert len(files) > 10 and chosen
+    last_saves = [str(file) for file in chosen if file.name == "local-state-1-000002.safetensors"]
     assert [*failures] == last_saves and all("unsaved_state" in each for each in failures.values()), failures
 
 

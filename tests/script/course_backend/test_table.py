@@ -13,9 +13,10 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from tests.end_to_end.process import free_port
+from tests.preloaded import all_forked
 from tests.script.course_backend import script
 
-pytestmark = [pytest.mark.slow, pytest.mark.preloaded, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, all_forked, pytest.mark.sockets(patient=True)]
 SITES = {"peers": 3, "star": 3, "ring": 4, "torus": 9, "hierarchy": 6}
 SERVERS = {"star": 1, "hierarchy": 3}
 

@@ -18,6 +18,7 @@ from typing import Any
 from tests import template
 
 TEMPLATE = "template"
+TRAINING = "training"
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -27,7 +28,7 @@ def wait_and_train(orders: socket.socket) -> None:
     name.write_text(TEMPLATE)
     with orders:
         order, streams = template.serve(orders)
-    name.write_text("training")
+    name.write_text(TRAINING)
     template.take_streams(streams, unbuffered=False)
     sys.path.pop(0)  # the service's folder, which -P leaves out
     template.start_afresh(str(Path.cwd()), dict(os.environ))
@@ -40,10 +41,9 @@ def fork_exec(orders: socket.socket, usual: Any, *given: Any) -> int:
     command, streams, group = given[0], [given[6], given[9], given[11]], given[16]
     if command[:3] != [sys.executable, "-P", "-m"]:
         return usual(*given)
-    socket.send_fds(orders, [json.dumps({"module": command[3], "arguments": command[4:]}).encode()], streams)
-    training = int(orders.recv(100))
-    os.setpgid(training, group)
-    return training
+    order = {"module": command[3], "arguments": command[4:], "new_session": False, "group": group}
+    socket.send_fds(orders, [json.dumps(order).encode()], streams)
+    return int(orders.recv(100))
 
 
 def serve(orders: socket.socket) -> None:

@@ -6,14 +6,17 @@ from pathlib import Path
 import pytest
 from opacus.accountants import PRVAccountant
 
+from tests.preloaded import PRODUCT
 from tests.studies.kit import SITES
-from tests.studies.scripts.kit import ScriptSites
+from tests.studies.scripts.forked_sites import ForkedSites
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 BUDGETS = {"east": 9.0, "north": 4.0, "south": 9.0}
 
 
-class NoisySites(ScriptSites):
+class NoisySites(ForkedSites):
+    libraries = (*PRODUCT, "opacus")
+
     def prepare(self, folder):
         shutil.copyfile(Path(__file__).with_name("noisy_script.py"), folder / "fit.py")
         policy = f"policy = {{ example_epsilon_max = {BUDGETS[folder.name]}, epsilon_delta = 1e-5 }}"

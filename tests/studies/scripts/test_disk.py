@@ -15,7 +15,8 @@ from p2pfl.errors import JournalError, P2pflError
 from p2pfl.peer_protocol.member.pruning import prune_run
 from p2pfl.studies.trainings.plan import UNPRUNED
 from tests.studies.kit import SITES
-from tests.studies.scripts.kit import ScriptSites, list_script
+from tests.studies.scripts.forked_sites import ForkedSites
+from tests.studies.scripts.kit import list_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("disk")]
 MODEL_BYTES = 400_000
@@ -35,7 +36,7 @@ with p2pfl.Group() as group:
 """
 
 
-class LargerSites(ScriptSites):
+class LargerSites(ForkedSites):
     def prepare(self, folder):
         list_script(folder)
         (folder / "fit.py").write_text(SCRIPT)

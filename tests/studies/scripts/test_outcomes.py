@@ -12,14 +12,15 @@ from p2pfl.cli.main import main
 from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import ConfigError, CourseError
 from tests.studies.kit import SITES
-from tests.studies.scripts.kit import ScriptSites, fedavg
+from tests.studies.scripts.forked_sites import ForkedSites
+from tests.studies.scripts.kit import fedavg
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("outcomes")]
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    with ScriptSites(tmp_path_factory.mktemp("sites")) as sites:
+    with ForkedSites(tmp_path_factory.mktemp("sites")) as sites:
         yield sites
 
 

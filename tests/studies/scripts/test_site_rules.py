@@ -15,8 +15,9 @@ from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.sites.site_file import DataRules, ScriptRules, read_site_file
 from p2pfl.studies.sites.site_notes import founder_notice, unused_rules
 from tests.studies.kit import SITES, signer_of
+from tests.studies.scripts.forked_sites import ForkedSites
 from tests.studies.scripts.in_process import run_scripts_as_tasks
-from tests.studies.scripts.kit import APPROVED, ScriptSites, list_script
+from tests.studies.scripts.kit import APPROVED, list_script
 from tests.studies.scripts.test_consent import listing, started, submitted  # noqa: F401 - a fixture
 
 ALL = 'require = "all-sites"'
@@ -195,7 +196,7 @@ def test_a_data_set_that_lacks_a_rule_of_the_file_is_named():
     assert "min_rows" in line and "[data.lung.policy]" in line
 
 
-class ListingSites(ScriptSites):
+class ListingSites(ForkedSites):
     def prepare(self, folder):
         partners = {"north": [signer_of("any").peer_id], "south": ["east", "north"]}.get(folder.name)
         list_script(folder, f"partners = {partners}" if partners else "")

@@ -26,6 +26,7 @@ seed = 7
 [course]
 name = "fedavg"
 rounds = 100000
+round_seconds = 0.2 # most tests wait for timers, and rounds without a pause would keep a core busy meanwhile
 deadline_seconds = 2
 rejoin_seconds = 0 # a round goes on without who is cut off
 exclude_after = 0

@@ -5,9 +5,11 @@ The hub runs on one kind of loop, its clients on the other. Each test mends what
 """
 
 import asyncio
+import math
 import resource
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -29,6 +31,8 @@ rejoin_seconds = 60
 exclude_after = 0
 [topology]
 n = 4
+[data]
+subsample = 0.2
 [train]
 batch_size = 64
 """
@@ -63,10 +67,16 @@ async def rounds_more(nodes: Cluster, count: int) -> None:
     await asyncio.to_thread(check, nodes.home(HUB))
 
 
+@cache
+def undisturbed_models(hundreds: int) -> tuple[str, ...]:
+    """Of so many hundred rounds, so that one simulation serves many checks."""
+    return undisturbed(COURSE, 100 * hundreds).models
+
+
 def check(home: Path) -> None:
     """I1: nobody is missing and nobody counts twice. I2, I10: the models are those of a run without faults."""
     found = committed(home)
-    models = undisturbed(COURSE, max(found)).models
+    models = undisturbed_models(math.ceil(max(found) / 100))
     for round, entry in found.items():
         assert entry.seats == (1, 2, 3), f"round {round}"
         assert entry.model == models[round - 1], f"round {round}"

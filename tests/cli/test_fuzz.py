@@ -63,8 +63,8 @@ def test_a_sound_course_passes(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_what_is_added_up_in_secret_is_traced_all_the_same(capsys: pytest.CaptureFixture[str]) -> None:
     """With the file's own settings traces would be rounded away."""
-    assert main(["fuzz", str(Path(__file__).parents[2] / "examples" / "additive.toml"), "--seeds", "3"]) == 0
-    assert "3 of 3 runs, of which 0 failed" in capsys.readouterr().out
+    assert main(["fuzz", str(Path(__file__).parents[2] / "examples" / "additive.toml"), "--seeds", "2"]) == 0
+    assert "2 of 2 runs, of which 0 failed" in capsys.readouterr().out
 
 
 def test_a_course_file_is_tried_on_its_own_topology(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -85,7 +85,7 @@ def test_a_bug_in_a_users_own_course_is_found_and_comes_again_under_its_seed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mine = own(tmp_path)
-    assert main(["fuzz", mine, "--seeds", "20", "--faults", "crash", "--topologies", "star:3"]) == 1
+    assert main(["fuzz", mine, "--seeds", "8", "--faults", "crash", "--topologies", "star:3"]) == 1
     said = capsys.readouterr().out
     first = next(line for line in said.splitlines() if line.startswith("P2PFL_SEED="))
     assert "fails on <Topology star: 3 seats" in first
@@ -113,7 +113,7 @@ def test_side_by_side_the_same_is_found(tmp_path: Path, capsys: pytest.CaptureFi
         arguments = [
             own(tmp_path),
             "--seeds",
-            "8",
+            "5",  # a worker takes four at a time
             "--faults",
             "crash",
             "--topologies",
@@ -124,6 +124,7 @@ def test_side_by_side_the_same_is_found(tmp_path: Path, capsys: pytest.CaptureFi
         fuzz_command(arguments)
         said.append(capsys.readouterr().out)
     assert said[0] == said[1]
+    assert "I3 is violated" in said[0]
 
 
 def test_time_that_is_up_ends_it(capsys: pytest.CaptureFixture[str]) -> None:

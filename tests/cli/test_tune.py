@@ -56,12 +56,13 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
     assert [(trial["round"], trial["failure"]) for trial in trials] == [(3, "")] * 3
 
 
-@pytest.mark.parametrize("workers", ["1", "2"])
+@pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.usefixtures("preloaded_workers")
 @all_forked
-def test_an_interrupted_search_goes_on_by_the_same_command(workers: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "p2pfl", "tune", DIGITS, *SMALL, *RATE, "--trials", "20", "--runs", str(tmp_path)]
-    with subprocess.Popen([*command, "--workers", workers], stdout=subprocess.PIPE, text=True) as process:
+def test_an_interrupted_search_goes_on_by_the_same_command(workers: int, tmp_path: Path) -> None:
+    trials = ("--trials", str(10 * workers))  # so many that the search is still going when the signal comes
+    command = [sys.executable, "-m", "p2pfl", "tune", DIGITS, *SMALL, *RATE, *trials, "--runs", str(tmp_path)]
+    with subprocess.Popen([*command, "--workers", str(workers)], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         while not process.stdout.readline().startswith("trial "):
             pass

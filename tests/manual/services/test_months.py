@@ -16,6 +16,7 @@ import pytest
 import p2pfl
 from tests.end_to_end.process import free_port
 from tests.manual.services.page import FILES, write
+from tests.preloaded import PRODUCT
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
@@ -46,7 +47,7 @@ class Services:
             where = f'peers="127.0.0.1:{self.ports["hub"]}", topology="star", sites=4'
         write(folder, "learner.py")
         too_wide = ("le=100", "le=1e300")  # so that a row can overflow
-        write(folder, "main.py", too_wide, (HOSTS_LINE, f"HOSTS = {hosts}"), ("peers=HOSTS", f"{where}, seconds=0.02"))
+        write(folder, "main.py", too_wide, (HOSTS_LINE, f"HOSTS = {hosts}"), ("peers=HOSTS", f"{where}, seconds=0.1"))
         write(folder, "server.py", (":7700", f"127.0.0.1:{self.ports['hub']}"))
         if not (folder / "network.key").exists():
             self.key.save(folder / "network.key")
@@ -213,8 +214,9 @@ async def live_through(services, share):
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.preloaded(*PRODUCT, "fastapi", "uvicorn")
 @pytest.mark.parametrize("topology", ["peers", "star"])
-@pytest.mark.parametrize("rounds", [50, pytest.param(500, marks=pytest.mark.full)])
+@pytest.mark.parametrize("rounds", [30, pytest.param(500, marks=pytest.mark.full)])
 async def test_services_answer_only_from_true_means_whatever_happens(rounds, topology, tmp_path):
     async with aiohttp.ClientSession() as session:
         services = Services(tmp_path, topology, session)

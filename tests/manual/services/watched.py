@@ -43,7 +43,7 @@ async def feed(rows):
         if len(rows) < FEW_ROWS and not Path("quiet").exists():  # noqa: ASYNC240 - a file in memory
             points = [[random.gauss(0, 1), random.gauss(0, 1)] for _ in range(random.randint(FEW_ROWS, 40))]
             rows += [(point, int(point[0] + random.gauss(0, 1) > point[1])) for point in points]
-        await asyncio.sleep(0.004)
+        await asyncio.sleep(0.02)
 
 
 async def serve(port):

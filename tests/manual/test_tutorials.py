@@ -18,6 +18,7 @@ from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, commands
 from tests.peer_protocol.members import all_of
 from tests.preloaded import all_forked
+from tests.script.simulation.forks import forked_simulations  # noqa: F401
 
 pytestmark = pytest.mark.slow
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
@@ -66,6 +67,7 @@ def start() -> Iterator[Start]:
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
+@pytest.mark.usefixtures("forked_simulations")
 def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
     program, trainable = blocks(MODEL, "python")
     if only_trainable:
@@ -77,7 +79,7 @@ def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable,
 
 
 @pytest.mark.sockets
-@pytest.mark.preloaded
+@pytest.mark.usefixtures("forked_simulations")
 @pytest.mark.parametrize("line", commands((ROOT / MODEL).read_text("utf-8").partition("## Try it")[2])[:4])
 def test_a_trial_of_the_program_prints_no_warning(line: str, tmp_path: Path) -> None:
     Path("train.py").write_text(blocks(MODEL, "python")[0].replace("ROUNDS = 100", "ROUNDS = 8"))
@@ -167,6 +169,8 @@ def test_the_commands_simulate_and_compare(capsys: pytest.CaptureFixture[str]) -
 def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")
+    course = Path("course.toml")
+    course.write_text(course.read_text().replace("rounds = 10", "rounds = 2"))
     exec(blocks(SIMULATE, "python")[0], {})
     assert re.findall(r"^\d +(\w+) +accuracy +0\.\d+ +0\.\d+ +3$", capsys.readouterr().out, re.MULTILINE) == [
         "fedavg",

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.end_to_end.process import free_port
+from tests.script.simulation.forks import forked_simulations  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 GUARD = 'if __name__ == "__main__":'
@@ -75,6 +76,7 @@ def main():
 
 
 @pytest.mark.parametrize("command", PLACES)
+@pytest.mark.usefixtures("forked_simulations")
 def test_a_loader_has_workers_under_a_guard(tmp_path, command):
     code, output = run(tmp_path, WITH_LOADER, command)
     assert code == 0, output

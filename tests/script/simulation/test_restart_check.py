@@ -14,6 +14,7 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError
+from tests.script.simulation.forks import forked_simulations  # noqa: F401
 
 pytestmark = pytest.mark.slow
 TOPOLOGIES = {"peers": {}, "star": {"topology.family": "star"}, "ring": {"topology.family": "ring", "unmasked": True}}
@@ -152,7 +153,8 @@ def test_an_error_after_the_restart_is_the_finding():
     assert "the cache is gone" in found.sentence
 
 
-def test_a_stop_of_p2pfl_after_the_restart_is_the_finding():
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_a_stop_of_p2pfl_after_the_restart_is_the_finding(is_accepted):
     torch = pytest.importorskip("torch")
 
     def rate_by_hand():
@@ -167,10 +169,12 @@ def test_a_stop_of_p2pfl_after_the_restart_is_the_finding():
                 optimizer.step()
                 round.average()
 
-    found = check(rate_by_hand)
-    assert found.verdict == "stops"
-    assert "unsaved_state" in found.sentence
-    assert check(rate_by_hand, accept=["unsaved_state"]).verdict == "differs"
+    if is_accepted:
+        assert check(rate_by_hand, accept=["unsaved_state"]).verdict == "differs"
+    else:
+        found = check(rate_by_hand)
+        assert found.verdict == "stops"
+        assert "unsaved_state" in found.sentence
 
 
 def test_a_run_of_one_round_has_no_answer():
@@ -276,6 +280,7 @@ with p2pfl.Group() as group:
 COMMAND = ["simulate", "train.py", "--nodes", "3", "--check-restart"]
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_the_command_fails_and_names_the_round(capsys):
     Path("train.py").write_text(FILE)
     assert main([*COMMAND, "--", "2"]) == 1
@@ -284,12 +289,14 @@ def test_the_command_fails_and_names_the_round(capsys):
 
 
 @pytest.mark.parametrize(("arguments", "verdict", "code"), [("2 kept", "agrees", 0), ("1", "unknown", 2)])
+@pytest.mark.usefixtures("forked_simulations")
 def test_the_exit_code_and_json_have_the_verdict(capsys, arguments, verdict, code):
     Path("train.py").write_text(FILE)
     assert main([*COMMAND, "--json", "--", *arguments.split()]) == code
     assert json.loads(capsys.readouterr().out)["restart_check"]["verdict"] == verdict
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_the_example_passes(capsys):
     example = Path(p2pfl.__file__).parents[1] / "examples/train.py"
     assert main(["simulate", str(example), "--nodes", "3", "--check-restart", "--", "--rounds", "4"]) == 0

@@ -23,6 +23,7 @@ from p2pfl.script.simulation import fork_server, memory_need
 from p2pfl.sim.loop import Stalled
 from p2pfl.system import capacity
 from tests.compute.test_capacity import few_open_files
+from tests.script.simulation.forks import forked_simulations  # noqa: F401
 from tests.script.simulation.test_scripts import last, new_model, outage, train
 from tests.sweeps import full
 
@@ -132,6 +133,7 @@ def test_a_seed_repeats_the_lines_and_decides_the_order_of_the_starts(capsys):
 
 
 @pytest.mark.parametrize(("mbps", "latency", "seconds"), [(0.5, 20, 3600), (100, 0, 5), full(0.1, 300, 1)])
+@pytest.mark.usefixtures("forked_simulations")
 def test_a_file_has_the_mean_the_time_and_the_bytes_of_a_function(mbps, latency, seconds):
     options = {"train_seconds": seconds, "settings": {"network.uplink_mbps": mbps, "network.latency_ms": latency}}
     file = simulate(DRAWING, **options)
@@ -163,6 +165,7 @@ with p2pfl.Group() as group:
 """
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_so_many_members_compute_at_once_as_the_user_allows(request):
     socket.setdefaulttimeout(5)  # which makes new sockets non-blocking
     request.addfinalizer(lambda: socket.setdefaulttimeout(None))
@@ -185,6 +188,7 @@ finally:
 """
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_an_outage_is_a_real_kill(tmp_path, caplog):
     caplog.set_level(logging.WARNING, "p2pfl.events")
     outcome = simulate(COUNTING, nodes=4, train_seconds=100, settings=outage(tmp_path, "1,150,0", "1,300,1"))
@@ -195,6 +199,7 @@ def test_an_outage_is_a_real_kill(tmp_path, caplog):
     assert "site-1 is gone: the connection ended" in caplog.text
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_a_stall_says_who_waits(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.script.simulation.world._PATIENCE_SECONDS", 10)
     with pytest.raises(Stalled, match="site-0 waits for"):
@@ -224,6 +229,7 @@ def test_no_process_is_left(number, code, ctrl_c):
         assert command.wait() == code and alive.read() == ""  # it ends when all members and workers have closed it
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_a_terminal_shows_the_progress_on_one_line():
     Path("train.py").write_text(HEAD + COUNTING.replace("seen.append(round.number)", "os.system('sleep 0.3; echo hi')"))
     near, far = pty.openpty()
@@ -281,6 +287,7 @@ with p2pfl.Group() as group:
 """
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_shared_files_are_named_in_the_summary_and_the_report(capsys):
     outcome = simulate(FILES, baselines=True, folder="run")
     assert main(["report", "run"]) == main(["report", "run", "--html", "report.html"]) == 0

@@ -19,6 +19,7 @@ from p2pfl.cli.main import main
 from p2pfl.errors import ConfigError, CourseError, UserError
 from p2pfl.script.simulation.sharing import TensorOwners
 from p2pfl.sim.loop import Stalled
+from tests.script.simulation.forks import forked_simulations  # noqa: F401
 
 pytestmark = pytest.mark.slow
 HOUR = 3600
@@ -512,6 +513,7 @@ with p2pfl.Group() as group:
 """
 
 
+@pytest.mark.usefixtures("forked_simulations")
 def test_an_error_is_shown_once_with_its_member_and_its_own_frames(script, capsys):
     assert main(["simulate", script(FAILING)]) == 1
     said = capsys.readouterr().err

@@ -13,6 +13,7 @@ import pytest
 import p2pfl
 from p2pfl.cli.main import main
 from tests.manual.test_docs import blocks
+from tests.preloaded import all_forked
 from tests.script.course_backend.embedded import FINAL, SERVER, SITES, free_addresses, train
 
 pytestmark = pytest.mark.slow
@@ -54,6 +55,7 @@ def test_services_answer_while_they_train_and_end_with_one_model(topology: str) 
     assert not [line for line in done.stderr.splitlines() if not line.startswith("note: ")], done.stderr
 
 
+@all_forked
 def test_a_users_own_test_passes_without_the_settings_of_this_project(tmp_path: Path) -> None:
     copy = tmp_path / "test_five_sites.py"
     copy.write_bytes((EXAMPLES / copy.name).read_bytes())
@@ -69,6 +71,7 @@ def test_a_users_own_test_passes_without_the_settings_of_this_project(tmp_path: 
     ],
     ids=["ring", "star"],
 )
+@all_forked
 def test_launch_follows_the_topology_of_the_script(arguments: str) -> None:
     Path("script.py").write_text(SCRIPT.format(arguments=arguments))
     done = run_python("-m", "p2pfl", "launch", "3", "script.py")

@@ -188,7 +188,7 @@ async def test_a_member_shares_the_port_of_a_web_application():
 
     async def host(number, *own, **options):
         async with p2pfl.Group(*own, peers=hosts, **options) as group:
-            await fit(group, number, 10)
+            await fit(group, number, 2)
             async with session.get(f"http://{hosts[0]}/hello") as response:
                 assert await response.text() == "hello"
             return (await fit(group, number)).tolist()

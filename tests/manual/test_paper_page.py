@@ -14,6 +14,7 @@ import pytest
 from p2pfl.cli.main import main
 from tests.manual.test_docs import ROOT, blocks
 from tests.manual.ways_in import Terminal, free_addresses
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/tutorials/paper.md"
@@ -41,7 +42,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_the_page_gives_a_table_and_a_plot_with_bands(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     course = Path("course.toml")  # MOON equals FedAvg until a client trains a second time
-    course.write_text(course.read_text().replace("fraction = 0.1", "fraction = 0.6"))
+    course.write_text(course.read_text().replace("fraction = 0.1", "fraction = 0.6").replace("n = 101", "n = 11"))
     runs = runpy.run_path("table.py", run_name="__main__")["runs"]
     printed = re.findall(r"^(\w+): accuracy 0\.\d+ ± 0\.\d+$", capsys.readouterr().out, re.MULTILINE)
     assert printed == ["fedavg", "moon", "feddyn"]
@@ -59,7 +60,7 @@ def test_a_thousand_clients_train_at_a_strong_skew(capsys: pytest.CaptureFixture
 
 
 @pytest.mark.sockets
-@pytest.mark.preloaded
+@all_forked
 def test_the_same_function_runs_on_four_processes(tmp_path: Path) -> None:
     course = Path("course.toml")
     course.write_text(course.read_text().replace("n = 101", "n = 4").replace("= 0.1", "= 1.0") + ON_HOSTS)

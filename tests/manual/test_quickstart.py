@@ -4,6 +4,7 @@ import os
 import pty
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import threading
@@ -20,6 +21,7 @@ import xgboost
 from p2pfl.cli.main import main
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 
@@ -30,11 +32,15 @@ _SECONDS = 200.0  # a busy host needs some
 
 
 class Terminal:
-    """A terminal in a folder, and everything that it has shown."""
+    """A terminal in a folder, and everything that it has shown.
 
-    def __init__(self, folder: Path) -> None:
+    Without a shell, this Python runs the installed command, so that the mark `preloaded` can fork it.
+    """
+
+    def __init__(self, folder: Path, *, has_shell: bool = False) -> None:
         folder.mkdir()
         self.folder = folder
+        self._has_shell = has_shell
         self._shown = b""
         self._screen, self._keyboard = pty.openpty()
         self._reading = threading.Thread(target=self._read, daemon=True)
@@ -56,7 +62,12 @@ class Terminal:
         path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
         environment = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80"}
         ends = {"stdin": self._keyboard, "stdout": self._keyboard, "stderr": self._keyboard}
-        return subprocess.Popen(f"exec {line}", shell=True, cwd=self.folder, env=environment, **ends)
+        if self._has_shell:
+            return subprocess.Popen(f"exec {line}", shell=True, cwd=self.folder, env=environment, **ends)
+        name, *arguments = shlex.split(line)
+        script = shutil.which(name, path=path)
+        assert script, f"{name} is not installed"
+        return subprocess.Popen([sys.executable, script, *arguments], cwd=self.folder, env=environment, **ends)
 
     def type(self, line: str) -> None:
         """Type a command, and wait until it has ended well."""
@@ -123,6 +134,7 @@ def kinds_sent(site: Terminal) -> set[Reveals]:
 
 
 @pytest.mark.sockets
+@all_forked
 def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     [sample] = commands(SERVER, "sample")
     shortened = SERVER.replace("p2pfl init ", "p2pfl init --course.rounds 5 ")
@@ -146,6 +158,7 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
 
 
 @pytest.mark.sockets
+@all_forked
 def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
     terminals = prepared(TREES, commands(TREES, "sample"), tmp_path)
     invitation = train(TREES, terminals)
@@ -174,7 +187,7 @@ def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
 
 @pytest.mark.sockets
 def test_a_site_that_has_not_accepted_single_rows_sends_nothing(tmp_path: Path) -> None:
-    hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))
+    hub, site = (Terminal(tmp_path / name, has_shell=True) for name in ("hub", "site"))
     for terminal, table in zip((hub, site), commands(TREES, "sample"), strict=False):
         terminal.prepare(table)
     hub.prepare(commands(TREES, "init")[0])

@@ -9,8 +9,7 @@ import torch
 
 from tests.benchmarks import masked_means, round_cost, topology_cost
 from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
-from tests.examples.forks import GROUP
-from tests.preloaded import NODE, forking
+from tests.preloaded import PRODUCT, forking
 
 
 @pytest.mark.slow
@@ -21,7 +20,7 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
         ["--weights", "100000", "--peers", "3", "--rounds", "1", "--programs", "average"]
     )
     load = round_cost.load_of(options)
-    with forking(*GROUP):
+    with forking(*PRODUCT):
         costs = round_cost.compare(round_cost.programs_of(options), load)
     cost = round_cost.overall(costs["group.average"])
     assert all(map(math.isfinite, astuple(cost)))
@@ -36,7 +35,7 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     if program in topology_cost.WITH_FLOWER:
         pytest.importorskip("flwr")
-    with forking(*GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"):
+    with forking(*PRODUCT):
         figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
     assert all(map(math.isfinite, figures))
     assert 0 < figures.held <= figures.peak + 2**20  # the kernel counts pages for each core, and sums them up late
@@ -45,16 +44,19 @@ def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.Mo
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 @pytest.mark.timeout(900)
-def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("sites", [3, 4, 12])
+def test_a_masked_server_peaks_below_four_models_however_many_sites_it_has(
+    sites: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def peak(sites: int, weights: int) -> float:
         return topology_cost.measure(topology_cost.Job("star", sites, weights, 0, "float32", 1)).server_peak
 
     weights = 10_000_000
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    with forking(*GROUP, *NODE, "p2pfl.script.course_backend.site.entry", "tests.benchmarks.topology_cost"):
+    with forking(*PRODUCT):
         empty = peak(3, 1000)
-        models = {sites: (peak(sites, weights) - empty) / (4 * weights) for sites in (3, 4, 12)}
-    assert all(3 <= each <= 4 for each in models.values()), models
+        models = (peak(sites, weights) - empty) / (4 * weights)
+    assert 3 <= models <= 4
 
 
 def test_memory_is_the_median_in_models_without_that_of_a_tiny_run(monkeypatch: pytest.MonkeyPatch) -> None:

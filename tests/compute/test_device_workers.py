@@ -4,7 +4,7 @@ import multiprocessing
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from multiprocessing import forkserver
 from multiprocessing.context import BaseContext
 from pathlib import Path
@@ -51,18 +51,25 @@ def devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "present", True)
 
 
-@pytest.fixture(scope="module")
-def fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BaseContext]:
-    """A new interpreter that has loaded torch with the devices, and has not used them."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "p2pfl.compute.spawned", "tests.compute.test_processes"])
-    forkserver._forkserver._stop()  # that of another test would have no devices
+@cache
+def _server_with_devices(base: Path) -> forkserver.ForkServer:
+    """It serves all files of tests, beside the server of multiprocessing, which has no devices."""
+    server = forkserver.ForkServer()
+    server.set_forkserver_preload(["torch._dynamo", "p2pfl.compute.spawned", "tests.compute.test_processes"])
+    (folder := base / "device-plugin").mkdir()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", python_path(folder := tmp_path_factory.mktemp("plugin")))
+        patch.setenv("PYTHONPATH", python_path(folder))
         patch.syspath_prepend(folder)  # The server takes this process's path before it loads anything.
-        forkserver.ensure_running()
-    yield context
-    forkserver._forkserver._stop()
+        server.ensure_running()
+    return server
+
+
+@pytest.fixture
+def fork_server(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> BaseContext:
+    """A new interpreter that has loaded torch with the devices, and has not used them."""
+    server = _server_with_devices(tmp_path_factory.getbasetemp())
+    monkeypatch.setattr(forkserver, "connect_to_new_process", server.connect_to_new_process)
+    return multiprocessing.get_context("forkserver")
 
 
 @pytest.fixture

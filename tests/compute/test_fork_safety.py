@@ -23,6 +23,7 @@ from p2pfl.learn.tasks import Task
 from tests.compute.kit import fit_job
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
+from tests.preloaded import PRODUCT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
@@ -89,7 +90,10 @@ def output_of(script: str, folder: Path) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.parametrize(("device", "outcome"), [(False, "FitResult"), (True, "Unsendable")])
+@pytest.mark.parametrize(
+    ("device", "outcome"),
+    [pytest.param(False, "FitResult", marks=pytest.mark.preloaded(*PRODUCT)), (True, "Unsendable")],
+)  # only a new Python finds the plugin
 def test_a_script_without_a_guard_runs_once(
     device: bool, outcome: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

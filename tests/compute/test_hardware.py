@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 from p2pfl.learn.training.accelerator import devices_of
 from tests.learn.pretend_plugin import python_path
-from tests.preloaded import NODE
+from tests.preloaded import PRODUCT
 from tests.sweeps import full
 
 OPTIONS = {  # the tier, and the options that lead to it
@@ -81,14 +81,15 @@ from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.course.tuning import sweep_runs
 
 device, folder = sys.argv[1], Path(sys.argv[2])
+smaller = {}  # further settings of a simulation
 added, take = [], WeightedMean._take
 WeightedMean._take = lambda mean, vector, weight: added.append(vector.device.type) or take(mean, vector, weight)
 """
 SIMULATION = """
 for settings in {}, {"model.name": "cnn", "train.optimizer": "Adam", "train.lr": 1e-4}:
-    here = p2pfl.simulate("digits", rounds=2, settings=settings)
+    here = p2pfl.simulate("digits", rounds=2, settings=settings | smaller)
     added.clear()
-    there = p2pfl.simulate("digits", rounds=2, settings=settings, device=device)
+    there = p2pfl.simulate("digits", rounds=2, settings=settings | smaller, device=device)
     assert set(added) == {device}, f"the updates were added on {set(added)}"
     torch.testing.assert_close(there.params, here.params, rtol=0, atol=2e-3)
 """
@@ -111,16 +112,24 @@ def test_a_program_names_its_device(case: str, tmp_path: Path, monkeypatch: pyte
     subprocess.run([sys.executable, "-c", PROGRAM + PROGRAMS[case], real_device(monkeypatch), tmp_path], check=True)
 
 
+PRETEND = """
+from tests.learn.pretend_device import plug_in
+plug_in()  # a fork has imported torch without the plugin
+torch.pretend.total = 10**10
+smaller = {"data.subsample": 0.1, "topology.n": 3, "train.steps": 2}  # each operation of this device runs in Python
+"""
+
+
 @pytest.mark.slow
+@pytest.mark.preloaded(*PRODUCT)
 @pytest.mark.parametrize("case", PROGRAMS)
 def test_these_programs_work_on_the_pretend_device(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
-    roomy = "torch.pretend.total = 10**10\n"
-    subprocess.run([sys.executable, "-c", PROGRAM + roomy + PROGRAMS[case], "pretend", tmp_path / "runs"], check=True)
+    subprocess.run([sys.executable, "-c", PROGRAM + PRETEND + PROGRAMS[case], "pretend", tmp_path / "runs"], check=True)
 
 
 @pytest.mark.slow
-@pytest.mark.preloaded(*NODE)
+@pytest.mark.preloaded(*PRODUCT)
 @pytest.mark.parametrize("case", [full("cohort"), "functional"])
 def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))

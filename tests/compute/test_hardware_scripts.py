@@ -18,8 +18,8 @@ from tests.compute import device_script as script
 from tests.compute.device_script import CLIP, ROUNDS, SIGMA, SITES, STEPS
 from tests.compute.test_hardware import real_device
 from tests.end_to_end.process import free_port
-from tests.examples.forks import GROUP
 from tests.modules.jobs import ROOT, run_job
+from tests.preloaded import PRODUCT
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.filterwarnings("ignore:Optimal order")]
 CRASH = 2  # a round, counted from 0
@@ -30,7 +30,7 @@ def real(*values):
 
 
 def stand_in(*values, device="pretend", is_full=False):
-    marks = [pytest.mark.preloaded("opacus", *GROUP), *[pytest.mark.full] * is_full]
+    marks = [pytest.mark.preloaded(*PRODUCT, "opacus"), *[pytest.mark.full] * is_full]
     return pytest.param(device, *values, marks=marks)
 
 

@@ -24,12 +24,15 @@ from p2pfl.course.references import references
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import flatten
 from p2pfl.learn.tasks import Batch, WrappedTask
+from tests.compute.test_device_workers import fork_server, forked_workers
 from tests.course.hosting.kit import Sites, played
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
 from tests.learn.tasks import mine
 from tests.matrix.table import ALGORITHMS, tables_of
 from tests.sweeps import OF_EACH_KIND, sweep
+
+__all__ = ["fork_server", "forked_workers"]  # fixtures
 
 pytestmark = pytest.mark.slow
 FILE = mine.__file__
@@ -99,6 +102,7 @@ def test_worker_processes_give_the_same_model(name: str) -> None:
 
 
 @pytest.mark.sockets
+@pytest.mark.usefixtures("forked_workers")
 async def test_workers_with_a_device_give_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
     monkeypatch.syspath_prepend(tmp_path)

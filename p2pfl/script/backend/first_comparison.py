@@ -97,7 +97,10 @@ class FirstComparison:
     # -- asking ------------------------------------------------------------------------------------------------------
 
     async def compare(self, numbers: Collection[int], relay: ViaHub | None = None) -> Findings:
-        """Compare these tensors, and the marks of all matrices, through `relay` or else directly."""
+        """Compare these tensors, and the marks of all matrices, through `relay` or else directly.
+
+        Raises TimeoutError if the relay is silent.
+        """
         own = self.own
         if own is None or not (own.matrices or numbers):
             return Findings()
@@ -126,7 +129,9 @@ class FirstComparison:
 
     async def count_ready(self, relay: ViaHub | None) -> int:
         """The number of other sites that have reached their loops."""
-        return len(await self._answers("", FirstQuestion(), relay))
+        with suppress(TimeoutError):
+            return len(await self._answers("", FirstQuestion(), relay))
+        return 0
 
     async def _put(
         self, own: FirstTensors, groups: Sequence[Collection[int]], drawn: Collection[int], relay: ViaHub | None
@@ -157,13 +162,16 @@ class FirstComparison:
 
     async def _ask(self, peers: Collection[Peer], request: CompareFirst, seconds: float) -> list[SiteAnswer | None]:
         sites: list[SiteAnswer | None] = []
-        with suppress(TimeoutError):
+        try:
             async with asyncio.timeout(seconds), self._node.ask_all(peers, request) as replies:
                 async for peer, reply in replies:
                     with suppress(msgspec.DecodeError):  # A wrong answer counts as none.
                         given = msgspec.json.decode(reply.sites, type=list[SiteAnswer | None])
                         # Only a relay speaks for others.
                         sites += (each for each in given if request.is_for_all or each is None or each.site == peer.id)
+        except TimeoutError:
+            if request.is_for_all:  # A silent relay says nothing about the sites, so they must not count as unequal.
+                raise
         return sites
 
     def _test(self, own: FirstTensors, group: Sequence[int], grids: dict[int, int]) -> EqualityTest:

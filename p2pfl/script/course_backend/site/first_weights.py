@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
@@ -118,7 +119,7 @@ class InitialWeights:
         self.may_leave = True
 
     async def _ask(self, numbers: Collection[int]) -> Findings:
-        """Ask again if the hub was lost meanwhile, since a tensor without an answer counts as unequal."""
+        """Ask again if the hub was lost or silent, since a tensor without an answer counts as unequal."""
         hub = self._meeting.hub if self._meeting.seat else None
         relay = None if hub is None else ViaHub(hub, len(self._course.sites) - 1)
         if self._was_planned:
@@ -126,9 +127,10 @@ class InitialWeights:
         while hub is not None:
             await self._tasks.until(lambda: self._meeting.is_here(hub))  # `ScriptMeeting.news` ends this wait.
             link = hub.active
-            found = await self._comparison.compare(numbers, relay)
-            if hub.active is link:
-                return found
+            with suppress(TimeoutError):
+                found = await self._comparison.compare(numbers, relay)
+                if hub.active is link:
+                    return found
         return await self._comparison.compare(numbers)
 
     async def _await_others(self, relay: ViaHub | None) -> None:

@@ -45,6 +45,11 @@ def test_a_quiet_site_repeats_a_round_whose_mean_waits_for_it(seed):
 
 
 @pytest.mark.slow
+def test_a_first_site_that_is_cut_off_while_it_compares_its_weights_asks_again():
+    try_seed("hierarchy", 6)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [93, 127], ids=["a split drops updates", "a site skips to the end"])
 def test_a_masked_site_is_told_what_its_model_lacks(seed):
     try_seed("torus", seed)

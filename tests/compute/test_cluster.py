@@ -56,11 +56,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def actors(cluster: None) -> list[Any]:
+def kept_actors(cluster: None) -> list[Any]:
+    return []
+
+
+@pytest.fixture
+def actors(kept_actors: list[Any]) -> list[Any]:
     """Two actors that load torch once for several tests. They leave the cluster's CPUs to the actors of other tests."""
     import ray
 
-    return [ray.remote(num_cpus=0)(RemoteWorker).remote(DeviceShare()) for _ in range(2)]
+    while len(kept_actors) < 2:
+        kept_actors.append(ray.remote(num_cpus=0)(RemoteWorker).remote(DeviceShare()))
+    return kept_actors
 
 
 @pytest.fixture
@@ -123,13 +130,6 @@ class TestOnTwoWorkers:
         assert sent.count("ndarray") == 3
         await compute.close()
 
-    async def test_the_jobs_of_a_worker_that_dies_run_again(self, tmp_path):
-        compute, jobs = Ray(workers=2), deadly_jobs(6, 3, tmp_path / "died")
-        found = await compute.run_all(jobs)
-        assert (tmp_path / "died").exists()
-        assert all(torch.equal(result.params, job().params) for result, job in zip(found, jobs, strict=True))
-        await compute.close()
-
     async def test_a_model_with_running_statistics_is_sent_with_each_weight_once(self, on_running_actors, monkeypatch):
         import ray
 
@@ -152,6 +152,16 @@ class TestOnTwoWorkers:
         assert torch.equal(found.params, job().params), "the model is as it was, here and there"
         assert sizes[0] < 1.1 * model.initial.nbytes + 20_000
         found.params.add_(1.0)  # a result is the caller's own
+        await compute.close()
+
+    async def test_the_jobs_of_a_worker_that_dies_run_again(self, actors, tmp_path):
+        """It uses up the running actors, so it follows the tests that only borrow them."""
+        compute, jobs = Ray(workers=2), deadly_jobs(6, 3, tmp_path / "died")
+        for worker in compute._workers:
+            worker._actor = actors.pop()
+        found = await compute.run_all(jobs)
+        assert (tmp_path / "died").exists()
+        assert all(torch.equal(result.params, job().params) for result, job in zip(found, jobs, strict=True))
         await compute.close()
 
     async def test_jobs_of_other_kinds_run_here(self):

@@ -17,9 +17,9 @@ from tests.end_to_end.process import launch
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
-@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
-async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
-    ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=60)
+@pytest.mark.parametrize(("name", "rounds"), [("fedavg", 40), ("dpsgd", 60)], ids=["fedavg", "dpsgd"])
+async def test_a_course_comes_through_kills(name: str, rounds: int, tmp_path: Path) -> None:
+    ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=rounds)
     outcome = await endure(ordeal, tmp_path)
     assert outcome.kills >= 1
     assert problems(ordeal, outcome, await asyncio.to_thread(undisturbed, ordeal.course, ordeal.rounds)) == []

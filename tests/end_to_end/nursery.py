@@ -89,7 +89,7 @@ def shorten_noted_stacks() -> None:
 
 
 def skip_finalizers() -> None:
-    """Each node would unregister torch's operators one by one at its exit. Its own finalizers still run."""
+    """A fork that cleans up at its exit would unregister each operator of torch. Its own finalizers still run."""
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False
 

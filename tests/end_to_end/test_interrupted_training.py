@@ -3,13 +3,17 @@
 import asyncio
 import json
 import signal
+import sys
+from asyncio.subprocess import PIPE
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from p2pfl.course.config import course_hash, from_mapping
-from tests.end_to_end.process import node
+from tests.end_to_end.process import Running, node
 from tests.end_to_end.test_end_to_end import simulated
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.sockets
 
@@ -20,6 +24,8 @@ name = "fedavg"
 rounds = 1
 [topology]
 n = 2
+[data]
+subsample = 0.5
 [model]
 name = "cnn"
 [train]
@@ -28,8 +34,19 @@ batch_size = 10
 optimizer = "Adam"
 lr = 0.001
 """
+STRICT_NODE = "import runpy, warnings; warnings.simplefilter('error'); runpy.run_module('p2pfl.node', None, '__main__')"
 
 
+async def forked(*options: str) -> Running:
+    """A node from the template, which has loaded what torch's Adam needs. The nursery has not, and that takes long."""
+    command = (sys.executable, "-c", STRICT_NODE, *options, "--json")
+    return Running(await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE))
+
+
+host = partial(node, start=forked)
+
+
+@all_forked
 @pytest.mark.slow
 @pytest.mark.parametrize("compute", ["threads", pytest.param("processes", marks=pytest.mark.full)])
 async def test_a_killed_client_continues_within_its_round(compute: str, tmp_path: Path) -> None:
@@ -39,14 +56,14 @@ async def test_a_killed_client_continues_within_its_round(compute: str, tmp_path
     option = ("--checkpoint-seconds", "0.2") if by_option else ()
     often = (*option, "--compute", compute, "--compute.workers", "1", "--log-level", "info")
     run = tmp_path / "client" / "runs" / "run"
-    async with node(tmp_path / "hub", "--course", str(course), "--listen", ":0") as hub:
+    async with host(tmp_path / "hub", "--course", str(course), "--listen", ":0") as hub:
         join = ("--peers", await hub.address(), *often)
-        async with node(tmp_path / "client", *join) as client:
+        async with host(tmp_path / "client", *join) as client:
             await checkpoint(run)
             client.send_signal(signal.SIGKILL)
             await client.end()
         assert not (run / "report.json").exists()
-        async with node(tmp_path / "client", *join) as client:
+        async with host(tmp_path / "client", *join) as client:
             await client.row("event", "found a checkpoint of the training of round 1")
             assert [await hub.end(), await client.end()] == [0, 0]
     assert "training of round 1 continues after" in client.stderr

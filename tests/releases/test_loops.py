@@ -31,12 +31,13 @@ SHIFT = 5  # of the optima after the restart
 class StoredRun:
     """A copy of one run of the sample, with its three hosts and its program."""
 
-    def __init__(self, name, home, release=SIXTH):
-        program = stored_program(unpacked("loops", home, release) / "loop_program.py")
+    def __init__(self, name, home, release=SIXTH, *, only_first_host=False):
+        only, numbers = ("/0/", [0]) if only_first_host else ("", range(3))
+        program = stored_program(unpacked("loops", home, release, only=only) / "loop_program.py")
         kind = "finished" if name in program["FINISHED"] else "killed"
         self.training = replace(program[kind.upper()][name], shift=SHIFT)
         self.hosts = Hosts(3, home / kind, latency=0.01, run=self.training.run)
-        for number in range(3):
+        for number in numbers:
             self.hosts.identities[number] = Identity.load_or_create(home / kind / f"{number}/identity.key")
 
     async def restart(self, members=(0, 1, 2), **changes):
@@ -238,7 +239,7 @@ def leaves(value, path=""):
 )
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
-    run = StoredRun(name, tmp_path, release)
+    run = StoredRun(name, tmp_path, release, only_first_host=True)
     then = saved_snapshot(run.journal(0), ByteArrays(), run.voter(0).committed.state).state
     now = GroupState.of(then).held()
     assert "facts/rounds-1" in then

@@ -20,6 +20,7 @@ from tests.benchmarks.simulation.report import BASELINE, Report
 from tests.benchmarks.simulation.subject import Measured, measured
 from tests.benchmarks.simulation.workload import SCENARIOS, Scenario, Work
 from tests.learn.pretend_device import BACKEND
+from tests.preloaded import PRODUCT
 
 pytestmark = pytest.mark.slow
 SUBJECTS = (BASELINE, "hand-batched", "p2pfl")
@@ -113,6 +114,7 @@ def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.Captur
 
 
 @pytest.mark.sockets
+@pytest.mark.preloaded(*PRODUCT)
 async def test_a_flood_is_measured_and_an_honest_peer_asks_meanwhile() -> None:
     survived = await flood("bulk", peers=2, seconds=1.5)
     assert 0 < survived.before <= survived.peak

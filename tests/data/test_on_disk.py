@@ -13,6 +13,7 @@ from p2pfl.data.on_disk import DiskRows, changed, scratch_folder
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
+from tests.preloaded import PRODUCT
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +82,7 @@ def many(): return batches(12)
 
 
 @pytest.mark.slow
-@pytest.mark.preloaded
+@pytest.mark.preloaded(*PRODUCT)
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is one of Linux")
 def test_data_larger_than_the_memory_that_a_process_may_have(folder: Path) -> None:
     """240 MB of examples, of which the features are scaled, with 150 MB."""
@@ -92,7 +93,7 @@ def test_data_larger_than_the_memory_that_a_process_may_have(folder: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.preloaded
+@pytest.mark.preloaded(*PRODUCT)
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is one of Linux")
 def test_a_full_disk(folder: Path) -> None:
     (folder / "load.py").write_text(LOAD)

@@ -15,6 +15,7 @@ from p2pfl.learn.compression import quantize
 from p2pfl.learn.compression.settings import DownSpec
 from tests.matrix.places import simulated
 from tests.matrix.table import prepared
+from tests.preloaded import PRODUCT
 
 
 @pytest.mark.parametrize("values", ["float16", "bfloat16", "uniform", "qsgd", "sign"])
@@ -74,7 +75,7 @@ sys.exit(large.main())
 
 @pytest.mark.slow
 @pytest.mark.sockets
-@pytest.mark.preloaded
+@pytest.mark.preloaded(*PRODUCT)
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 def test_neither_end_holds_a_third_model() -> None:
     command = [sys.executable, "-c", FORKING_BENCHMARK, "--gib", "0.125"]

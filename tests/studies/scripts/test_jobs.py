@@ -9,14 +9,15 @@ import p2pfl
 from p2pfl.course.runs.fetched_scripts import fetched_script
 from p2pfl.errors import CourseError
 from tests.studies.kit import SITES
-from tests.studies.scripts.kit import APPROVED, ScriptSites, fedavg, list_script
+from tests.studies.scripts.forked_sites import ForkedSites
+from tests.studies.scripts.kit import APPROVED, fedavg, list_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
 @pytest.fixture(scope="module")
 def sites(tmp_path_factory):
-    with ScriptSites(tmp_path_factory.mktemp("sites")) as sites:
+    with ForkedSites(tmp_path_factory.mktemp("sites")) as sites:
         yield sites
 
 
@@ -86,7 +87,7 @@ def test_a_traceback_stays_at_its_site(sites):
     assert "patient 17" in sites["north"].job(job).objections[0]
 
 
-class ConsentingSites(ScriptSites):
+class ConsentingSites(ForkedSites):
     def prepare(self, folder):
         list_script(folder, f"{APPROVED}\nmay_be_left_out = true")
 

@@ -1,4 +1,4 @@
-"""One of two ranks of a site, which runs each trainer with each strategy. Its arguments: a folder, and ports.
+"""One of two ranks of a site, which runs a trainer with a strategy. Its arguments: a folder, the way, and three ports.
 
 The test is the group's other member. It adds 8 to every weight in each round, with the site's total of examples.
 """
@@ -30,7 +30,6 @@ from tests.integrations.deciding import RATE, Script
 
 ROUNDS = 3
 EXAMPLES = 8
-WAYS = ("transformers-ddp", "transformers-fsdp2", "lightning-ddp", "lightning-fsdp2")
 
 
 def save_base(folder: Path) -> None:
@@ -135,29 +134,29 @@ def check_lightning_decisions(folder: Path, port: str) -> None:
         assert load_run(folder / "state")["level"].item() == deciding_lightning.level_in(best.best_model_path)
 
 
-def hosts_of(ports: list[Any], way: str) -> list[str]:
-    at = 2 * WAYS.index(way)
-    return [f"127.0.0.1:{port}" for port in ports[at : at + 2]]
+def hosts_of(ports: list[str]) -> list[str]:
+    return [f"127.0.0.1:{port}" for port in ports[:2]]
 
 
-def main(folder: Path, ports: list[str]) -> None:
-    for way in WAYS:
-        library, strategy = way.split("-")
-        hosts = hosts_of(ports, way)
-        sharding = {"distributed_config": DistributedConfig(fsdp_size=2)} if way == "transformers-fsdp2" else {}
-        model = language_model(folder, **sharding)
-        train = {"transformers": train_transformers, "lightning": train_lightning}[library]
-        train(model, Group(peers=hosts, listen=hosts[0], masked=False), folder / way, strategy)
-        final = {}
-        for name, weight in model.named_parameters():
-            final[name] = weight.full_tensor() if isinstance(weight, DTensor) else weight
-        save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
-    check_restarts(folder / "restarts")
-    check_early_stopping(folder / "stopping", ports[-1])
-    check_lightning_decisions(folder / "decisions", ports[0])
+def main(folder: Path, way: str, ports: list[str]) -> None:
+    library, strategy = way.split("-")
+    hosts = hosts_of(ports)
+    sharding = {"distributed_config": DistributedConfig(fsdp_size=2)} if way == "transformers-fsdp2" else {}
+    model = language_model(folder, **sharding)
+    train = {"transformers": train_transformers, "lightning": train_lightning}[library]
+    train(model, Group(peers=hosts, listen=hosts[0], masked=False), folder / way, strategy)
+    final = {}
+    for name, weight in model.named_parameters():
+        final[name] = weight.full_tensor() if isinstance(weight, DTensor) else weight
+    save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
+    if way == "transformers-ddp":
+        check_restarts(folder / "restarts")
+        check_early_stopping(folder / "stopping", ports[2])
+    if way == "lightning-ddp":
+        check_lightning_decisions(folder / "decisions", ports[2])
     dist.barrier()
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    main(Path(sys.argv[1]), sys.argv[2], sys.argv[3:])

@@ -18,18 +18,19 @@ pytestmark = [pytest.mark.sockets, pytest.mark.slow, pytest.mark.filterwarnings(
 
 @pytest.mark.timeout(400)
 @pytest.mark.preloaded("lightning.pytorch", "peft", "transformers.trainer", "transformers.models.llama.modeling_llama")
-async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: Path) -> None:
-    from tests.integrations.ranks import EXAMPLES, ROUNDS, WAYS, hosts_of, language_model, save_base
+@pytest.mark.parametrize("way", ["transformers-ddp", "transformers-fsdp2", "lightning-ddp", "lightning-fsdp2"])
+async def test_two_ranks_are_one_site_and_end_with_the_common_weights(way: str, tmp_path: Path) -> None:
+    from tests.integrations.ranks import EXAMPLES, ROUNDS, hosts_of, language_model, save_base
 
     save_base(tmp_path)
-    ports = [str(free_port()) for _ in range(2 * len(WAYS) + 1)]
+    ports = [str(free_port()) for _ in range(3)]
     job = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0", "TORCHELASTIC_RUN_ID": "test"}
     job |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GLOO_SOCKET_IFNAME": "lo"}
-    models = {way: language_model(tmp_path) for way in WAYS}
+    model = language_model(tmp_path)
 
     async def run_rank(rank: str) -> None:
         environment = os.environ | job | {"RANK": rank, "LOCAL_RANK": rank, "OMP_NUM_THREADS": "1"}
-        command = [sys.executable, "-m", "tests.integrations.ranks", str(tmp_path), *ports]
+        command = [sys.executable, "-m", "tests.integrations.ranks", str(tmp_path), way, *ports]
         process = await asyncio.create_subprocess_exec(*command, env=environment, cwd=Path(__file__).parents[2])
         try:
             assert await process.wait() == 0
@@ -41,23 +42,21 @@ async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(run_rank("0"))
         tasks.create_task(run_rank("1"))
-        for way, model in models.items():
-            hosts = hosts_of(ports, way)
-            async with Group(peers=hosts, listen=hosts[1], masked=False, accept="large_update") as group:
-                async for each in group.rounds(model, ROUNDS):
-                    for weight in adapters(model).values():
-                        weight.data += 8
-                    await each.average(EXAMPLES)
-                    assert len(group.contributors) == 2
+        hosts = hosts_of(ports)
+        async with Group(peers=hosts, listen=hosts[1], masked=False, accept="large_update") as group:
+            async for each in group.rounds(model, ROUNDS):
+                for weight in adapters(model).values():
+                    weight.data += 8
+                await each.average(EXAMPLES)
+                assert len(group.contributors) == 2
 
-    for way, model in models.items():
-        common = adapters(model)
-        finals = [load_file(tmp_path / f"{way}-{rank}.safetensors") for rank in "01"]
-        for final in [*finals, last_checkpoint(tmp_path / way)]:
-            for name, weight in common.items():
-                assert torch.equal(final[name], weight), (way, name)
-        for weight in common.values():
-            assert weight.mean().item() == pytest.approx(ROUNDS * 8 / 2, abs=1)  # with half the examples, it is 16
+    common = adapters(model)
+    finals = [load_file(tmp_path / f"{way}-{rank}.safetensors") for rank in "01"]
+    for final in [*finals, last_checkpoint(tmp_path / way)]:
+        for name, weight in common.items():
+            assert torch.equal(final[name], weight), name
+    for weight in common.values():
+        assert weight.mean().item() == pytest.approx(ROUNDS * 8 / 2, abs=1)  # with half the examples, it is 16
 
 
 def adapters(model: Any) -> dict[str, Any]:

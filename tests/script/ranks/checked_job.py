@@ -30,7 +30,7 @@ from p2pfl.modules.shards import write_parts
 from p2pfl.script.ranks import meeting
 
 RANK = int(os.environ["RANK"])
-HOSTS = sys.argv[1:]
+CASE, *HOSTS = sys.argv[1:]
 PACKED = _StridedShard(0, split_factor=2)
 
 
@@ -232,15 +232,12 @@ def a_link_that_fails_or_hangs_ends_on_all_ranks():
         pass
 
 
-if __name__ == "__main__":
-    faulthandler.dump_traceback_later(200, exit=True)
-    dist.init_process_group("gloo")
-    LINE = init_device_mesh("cpu", (4,))
-    SQUARE = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
-    UPPER = DeviceMesh("cpu", [2, 3])
-    for part in (
+CASES = {
+    "placements": (
         every_placement_is_read_and_written_as_by_full_tensor,
         fsdp2_may_shard_what_tensor_parallelism_has_left,
+    ),
+    "groups": (
         interleaved_shards_are_averaged_with_a_site_that_has_copies,
         a_rank_may_have_nothing_of_a_tensor,
         shards_that_make_no_whole_are_refused_on_all_ranks,
@@ -250,7 +247,16 @@ if __name__ == "__main__":
         a_result_stays_on_the_device_of_its_rank,
         only_connecting_has_a_short_deadline,
         a_link_that_fails_or_hangs_ends_on_all_ranks,
-    ):
+    ),
+}
+
+if __name__ == "__main__":
+    faulthandler.dump_traceback_later(200, exit=True)
+    dist.init_process_group("gloo")
+    LINE = init_device_mesh("cpu", (4,))
+    SQUARE = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+    UPPER = DeviceMesh("cpu", [2, 3])
+    for part in CASES[CASE]:
         part()
         print("passed:", part.__name__, flush=True)
     dist.all_reduce(torch.ones(1))  # rank 0 serves the store until all are done

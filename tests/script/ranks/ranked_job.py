@@ -35,7 +35,7 @@ from tests.peer_protocol.members import once, until
 
 RANK = int(os.environ["RANK"])
 SITE = RANK // 2
-HOSTS = sys.argv[1:]
+CASE, *HOSTS = sys.argv[1:]
 TIMEOUT = 3  # of a site's own collectives, once it is under way
 
 
@@ -343,27 +343,32 @@ def a_dead_rank_ends_only_its_site():
     assert model["w"] == (1 if SITE == 1 else 3)
 
 
-if __name__ == "__main__":
-    faulthandler.dump_traceback_later(200, exit=True)
-    dist.init_process_group("gloo")
-    OWN = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3], [4])][SITE]
-    MESH = DeviceMesh.from_group(OWN, "cpu")
-    for part in (
+CASES = {
+    "plain": (
         sites_train_as_by_fedavg,
         a_restart_loads_the_finished_model,
+        waiting_outlasts_the_time_out_of_collectives,
+    ),
+    "special": (
         local_shards_return_bit_for_bit,
         overlapped_rounds_give_each_rank_its_share,
         trees_keep_their_kinds,
         a_lost_mean_gives_each_rank_its_own_weights_back,
         ranks_that_differ_all_stop,
         optimizers_of_shards_are_found,
-        waiting_outlasts_the_time_out_of_collectives,
         all_ranks_get_each_error,
         lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),
         a_site_with_shards_sits_out_as_an_outlier,
         all_ranks_skip_a_bad_batch_and_a_quiet_round,
         rank_0_may_take_part_alone,
-        a_dead_rank_ends_only_its_site,
-    ):
+    ),
+}
+
+if __name__ == "__main__":
+    faulthandler.dump_traceback_later(200, exit=True)
+    dist.init_process_group("gloo")
+    OWN = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3], [4])][SITE]
+    MESH = DeviceMesh.from_group(OWN, "cpu")
+    for part in (*CASES[CASE], a_dead_rank_ends_only_its_site):
         part()
         print("passed:", part.__name__, flush=True)

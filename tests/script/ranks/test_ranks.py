@@ -7,26 +7,32 @@ import pytest
 from p2pfl import ConfigError, Group
 from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
+from tests.preloaded import PRODUCT
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
-GROUP = ("p2pfl.script.group", "p2pfl.peer_protocol.member.own_node", "p2pfl.peer_protocol.status.pages")
+forked_ranks = pytest.mark.preloaded(
+    *PRODUCT, "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", "torch.distributed.optim",
+    "torch.distributed.tensor.parallel", "p2pfl.script.ranks.entry", "p2pfl.modules.kinds",
+)  # fmt: skip
 
 
-@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
-def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(tmp_path):
+@forked_ranks
+@pytest.mark.parametrize(("case", "lacking"), [("plain", []), ("special", ["site0"])], ids=["plain", "special"])
+def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(case, lacking, tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-    codes, outputs = run_job("tests.script.ranks.ranked_job", 5, tmp_path, *hosts)
+    codes, outputs = run_job("tests.script.ranks.ranked_job", 5, tmp_path, case, *hosts)
     assert codes == [0, 0, 0, -signal.SIGKILL, 0], "\n".join(outputs)
     assert not any("would count" in output for output in outputs)  # it is raised or accepted
     accepting = [file for file in tmp_path.rglob("accepted.txt") if "unsaved_state" in file.read_text()]
-    assert [file.relative_to(tmp_path).parts[0] for file in accepting] == ["site0"], "only it lacks a save"
+    assert [file.relative_to(tmp_path).parts[0] for file in accepting] == lacking, "only these lack a save"
     assert not any("different values" in output for output in outputs)
 
 
-@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
-def test_shards_copies_and_the_link_of_four_ranks_are_checked(tmp_path):
+@forked_ranks
+@pytest.mark.parametrize("case", ["groups", "placements"])
+def test_shards_copies_and_the_link_of_four_ranks_are_checked(case, tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
-    codes, outputs = run_job("tests.script.ranks.checked_job", 4, tmp_path, *hosts)
+    codes, outputs = run_job("tests.script.ranks.checked_job", 4, tmp_path, case, *hosts)
     assert codes == [0] * 4, "\n".join(outputs)
 
 
@@ -81,7 +87,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.preloaded("torch.distributed")
+@forked_ranks
 def test_all_ranks_have_the_same_history_also_after_a_restart(tmp_path):
     (tmp_path / "history.py").write_text(HISTORY)
     codes, outputs = run_job("history", 2, tmp_path, f"127.0.0.1:{free_port()}", seconds=100)
@@ -118,7 +124,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.preloaded("torch.distributed")
+@forked_ranks
 def test_a_stop_that_follows_a_mean_reaches_all_ranks_whichever_site_finds_it(tmp_path):
     (tmp_path / "stopped.py").write_text(STOPPED)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]

@@ -17,6 +17,7 @@ from p2pfl.script.places.variables import HostSettings
 from tests.end_to_end.process import free_port
 from tests.manual.ways_in import free_addresses
 from tests.peer_protocol.members import Hosts, all_of, as_after_a_kill, consenting
+from tests.preloaded import all_forked
 
 pytestmark = pytest.mark.slow
 
@@ -143,6 +144,7 @@ with p2pfl.Group({}) as group:
 
 
 @pytest.mark.sockets
+@all_forked
 def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_tracker(tmp_path):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     (tmp_path / "train.py").write_text(SCRIPT.format('run="first"'))
@@ -167,6 +169,7 @@ def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_
 
 
 @pytest.mark.sockets
+@all_forked
 def test_launch_replaces_real_hosts_resumes_and_ends_with_one_ctrl_c(tmp_path):
     real = 'peers=["north.invalid:1", "south.invalid:1"], network_key="none.key", folder="real"'
     (tmp_path / "train.py").write_text(SCRIPT.format(real))

@@ -1,7 +1,7 @@
 """Plugins for pytest that divide the tests into a quick and a slow part.
 
 The quick part has the tests without a mark, and the first case of each test that is marked `smoke`. CI runs it,
-and then the chosen cases of the slow part, of which each function has at least one; see times.py.
+and then the chosen cases of the slow part, at least one of each function outside of too_long.txt; see times.py.
 """
 
 import re
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.times import case_of, function_of, is_whole, left_out, read_times
+from tests.times import case_of, function_of, is_whole, left_out, read_times, too_long
 
 QUICK_SECONDS = 0.1
 """The time that a test function without a mark may take. The quick part has thousands of them."""
@@ -46,7 +46,12 @@ def not_chosen(items: Iterable[pytest.Item], root: Path) -> set[pytest.Item]:
         # A case that `-m` removes, or that never runs, must not pass for the cheapest.
         if not (is_whole(item) or any(map(item.get_closest_marker, ("full", "download", "soak", "skip")))):
             functions[function_of(item.nodeid)][case_of(item.nodeid)] = item
-    return {cases[case] for function, cases in functions.items() for case in left_out(cases, times.get(function, {}))}
+    listed = too_long(root)
+    rest = set()
+    for function, cases in functions.items():
+        names = cases if function in listed else left_out(cases, times.get(function, {}))
+        rest.update(cases[name] for name in names)
+    return rest
 
 
 def quick_among(items: Iterable[pytest.Item]) -> set[pytest.Item]:

@@ -40,6 +40,7 @@ PRODUCT = (
     *NODE, "p2pfl.cli.main", "p2pfl.cli.launch", "p2pfl.cli.node_script", "p2pfl.script.blocking", "p2pfl.script.group",
     "p2pfl.script.peer_backend.entry", "p2pfl.script.course_backend.site.entry", "p2pfl.peer_protocol.status.pages",
     "p2pfl.link.web.proxy", "p2pfl.rounds.secure.masked_server", "p2pfl.script.local.optimizers", "tests.preloaded",
+    "p2pfl.course.building.horizontal", "p2pfl.course.hosting.voters.voting",
 )  # fmt: skip
 """The libraries of `all_forked`. Tests share their template only if they name the same ones."""
 STARTERS = ("p2pfl.course.tuning.worker", "p2pfl.cli.fuzz")

@@ -10,7 +10,7 @@ Each method and each fault has a usual case, in the tests that are about it. tim
 `full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several. Hypothesis
 tries the same 25 examples in each run, and 100 new ones in `make test-all`.
 
-Every test function has a case in CI, unless it is marked `download` or `soak`.
+Every test function has a case in CI, unless it is marked `download` or `soak`, or is in too_long.txt.
 
 Before you mark a case `full`, check that the usual ones still reach its branches, above all in peer_protocol,
 consensus, sums and privacy:
@@ -42,7 +42,7 @@ OF_EACH_KIND = (
     "plexus",
     "gossip-diloco",
 )
-"""An algorithm for each way to run rounds and keep state. CI pairs a feature with these, in place of all."""
+"""An algorithm for each way to run rounds and keep state. The usual cases pair a feature with these, not with all."""
 
 
 def full(*values: Any) -> Any:

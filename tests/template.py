@@ -192,3 +192,4 @@ if __name__ == "__main__":
             run(*arguments)
         except Replaced as replaced:
             [order] = replaced.args
+            gc.unfreeze = lambda: None  # The replaced command has left a hook that would let the exit search torch.

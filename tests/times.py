@@ -14,9 +14,18 @@ from pathlib import Path
 import pytest
 
 FILE = "tests/times.json"
-SECONDS = 1.0
+TOO_LONG = "tests/too_long.txt"
+SECONDS = 0.5
 """CI runs the cheapest case of a function, and further ones while they all take no longer than this."""
-WHOLE = ("tests/releases/", "tests/script/course_backend/gate/")
+SECONDS_PER_CASE = 0.1
+"""The allowance of a large table instead, of which a single case would show little."""
+_GATE = "tests/script/course_backend/gate/"
+WHOLE = (
+    "tests/releases/",
+    f"{_GATE}test_leaks.py",
+    f"{_GATE}test_updates.py",
+    f"{_GATE}test_table.py::test_a_mistaken_script_stops_before_its_value_leaves",
+)
 """CI runs every case of these: the promises to users of earlier releases, and the tables of stops and leaks."""
 
 type Times = dict[str, dict[str, float | None]]
@@ -43,6 +52,13 @@ def write_times(root: Path, times: Times) -> None:
     (root / FILE).write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
 
 
+def too_long(root: Path) -> set[str]:
+    """The functions of which even the cheapest case does not fit into CI yet."""
+    file = root / TOO_LONG
+    lines = file.read_text("utf-8").splitlines() if file.exists() else []
+    return {line for line in lines if line and not line.startswith("#")}
+
+
 def is_whole(item: pytest.Item) -> bool:
     return item.nodeid.startswith(WHOLE) or item.get_closest_marker("compatibility") is not None
 
@@ -51,10 +67,11 @@ def left_out(cases: Collection[str], times: Mapping[str, float | None]) -> set[s
     """The cases of one function that CI does not run."""
     seconds = {case: math.inf if times[case] is None else times[case] for case in cases if case in times}
     cheapest_first = sorted(seconds, key=seconds.get)
+    allowance = max(SECONDS, SECONDS_PER_CASE * len(seconds))
     total = 0.0
     for number, case in enumerate(cheapest_first):
         total += seconds[case]
-        if number and total > SECONDS:
+        if number and total > allowance:
             return set(cheapest_first[number:])
     return set()
 
@@ -93,10 +110,10 @@ class Recorder:
             passed = {case: round(each, 2) for case, each in cases.items() if (function, case) not in self._not_passed}
             if passed:  # This host may lack what the whole function needs.
                 times[function] = passed
-        kept = (function for function in times if _exists(root, function) and needs_record(function, times[function]))
+        kept = (function for function in times if exists(root, function) and needs_record(function, times[function]))
         write_times(root, {function: times[function] for function in kept})
 
 
-def _exists(root: Path, function: str) -> bool:
+def exists(root: Path, function: str) -> bool:
     file, *_, name = function.split("::")
     return (root / file).exists() and name in (root / file).read_text("utf-8")

@@ -194,8 +194,8 @@ COURSE = Subject(CONSISTENT)
 SUBJECTS = [Subject(*each) for each in product(("group", CONSISTENT, "secagg"), (False, True), (False, True))]
 
 
-def is_in_ci(subject: Subject, fault: Fault) -> bool:
-    """CI runs the whole table on a group and on a course, and a follower's death on further kinds of sums."""
+def is_usual(subject: Subject, fault: Fault) -> bool:
+    """Usual are the whole table on a group and on a course, and a follower's death on further kinds of sums."""
     if subject in (GROUP, COURSE):
         return True
     if subject.pauses:
@@ -252,7 +252,7 @@ async def check(federation: Federation, fault: Fault) -> None:
     assert lost <= fault.promised_wait(round_seconds) + RETRY_SECONDS + round_seconds
 
 
-@pytest.mark.parametrize(("subject", "fault"), cases(is_in_ci))
+@pytest.mark.parametrize(("subject", "fault"), cases(is_usual))
 async def test_all_end_with_one_model_after_the_promised_wait(federation_of, subject, fault):
     federation = federation_of(subject, fault.rounds)
     await check(federation, fault)

@@ -1,7 +1,7 @@
 """Every course, wherever it is played, through what may happen to it. tests/matrix/table.py has the courses.
 
-CI plays each course, resumes it and takes a node from it. Over links in memory and between processes, only some
-courses meet each fault; `make test-all` adds the other pairings.
+The usual cases play each course, resume it and take a node from it. Over links in memory and between processes, only
+some courses meet each fault; `make test-all` adds the other pairings.
 """
 
 import asyncio

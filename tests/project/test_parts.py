@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from p2pfl.course.catalogue import ALGORITHMS
 from tests.course.message_flow import test_check
 from tests.matrix import test_matrix
-from tests.times import FILE, SECONDS, WHOLE, left_out, read_times
+from tests.times import FILE, SECONDS, SECONDS_PER_CASE, TOO_LONG, WHOLE, exists, left_out, read_times, too_long
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -70,7 +70,7 @@ def test_ci_runs_the_cheapest_cases_all_new_ones_and_whole_tables_and_leaves_the
     tests = tmp_path / "tests"
     (tests / "releases").mkdir(parents=True)
     (tests / "releases/test_old.py").write_text(SLOW + THREE_CASES.format("release"))
-    own = "".join(map(THREE_CASES.format, ["long", "short", "grown", "new"]))
+    own = "".join(map(THREE_CASES.format, ["long", "short", "grown", "new", "listed"]))
     (tests / "test_costs.py").write_text(SLOW + own + "@pytest.mark.compatibility\n" + THREE_CASES.format("old"))
     long = {"a": 9 * SECONDS, "b": 8 * SECONDS, "c": None, "gone": 0.0}
     times = {
@@ -81,9 +81,11 @@ def test_ci_runs_the_cheapest_cases_all_new_ones_and_whole_tables_and_leaves_the
         "tests/test_costs.py::test_grown": {"a": 9 * SECONDS, "b": 8 * SECONDS},
     }
     (tmp_path / FILE).write_text(json.dumps(times))
+    (tmp_path / TOO_LONG).write_text("# a comment\ntests/test_costs.py::test_listed\n")
     whole = {f"{name}[{case}]" for name in ("release", "old", "new") for case in "abc"}
     assert passed(tmp_path, "chosen") == whole | {"long[b]", "short[b]", "short[c]", "grown[b]", "grown[c]"}
-    assert passed(tmp_path, "rest") == {"long[a]", "long[c]", "short[a]", "grown[a]"}
+    listed = {f"listed[{case}]" for case in "abc"}
+    assert passed(tmp_path, "rest") == listed | {"long[a]", "long[c]", "short[a]", "grown[a]"}
 
 
 @given(st.dictionaries(st.text(max_size=2), st.none() | st.floats(0, 3 * SECONDS), min_size=1))
@@ -91,12 +93,12 @@ def test_whatever_the_times_are_ci_keeps_the_cheapest_case(times):
     seconds = {case: math.inf if each is None else each for case, each in times.items()}
     kept = [seconds[case] for case in times.keys() - left_out(times, times)]
     assert min(kept) == min(seconds.values())
-    assert len(kept) == 1 or sum(kept) <= SECONDS * (1 + 1e-9)
+    assert len(kept) == 1 or sum(kept) <= max(SECONDS, SECONDS_PER_CASE * len(times)) * (1 + 1e-9)
 
 
 def test_a_refresh_records_the_cases_that_have_passed_and_drops_what_is_gone(tmp_path):
     text = """import tests.times
-tests.times.SECONDS = 0.1
+tests.times.SECONDS = tests.times.SECONDS_PER_CASE = 0.01
 @pytest.mark.parametrize("case", ["first", "second", "skipped"])
 def test_long(case): pytest.skip() if case == "skipped" else time.sleep(0.11)
 def test_single(): time.sleep(0.11)
@@ -114,8 +116,9 @@ def test_single(): time.sleep(0.11)
     assert {function: [*cases] for function, cases in times.items()} == {functions[0]: ["first", "second"]}
 
 
-def test_the_folders_that_ci_runs_whole_exist():
-    assert all(any((ROOT / folder).glob("test_*.py")) for folder in WHOLE)
+def test_the_lists_of_ci_name_tests_that_exist():
+    assert all(exists(ROOT, each) if "::" in each else (ROOT / each).exists() for each in (*WHOLE, *too_long(ROOT)))
+    assert not [function for function in too_long(ROOT) if function.startswith(WHOLE)]
 
 
 def test_the_shares_together_run_each_test_once(tmp_path):

@@ -195,7 +195,7 @@ SUBJECTS = [Subject(*each) for each in product(("group", CONSISTENT, "secagg"), 
 
 
 def is_usual(subject: Subject, fault: Fault) -> bool:
-    """Usual are the whole table on a group and on a course, and a follower's death on further kinds of sums."""
+    """A group and a course get the whole table. Further kinds of sums get only a few faults."""
     if subject in (GROUP, COURSE):
         return True
     if subject.pauses:

@@ -1,18 +1,17 @@
 """The uses of the README work as they stand there, on real processes, and print no warning.
 
-Most are forks of a Python that has loaded torch and most of p2pfl. The first simulation starts a new Python.
+Most are forks of a Python that has loaded only third-party libraries. The first simulation starts a new Python.
 """
 
 import pytest
 
 from tests.manual import ways_in
-from tests.script.simulation.forks import forked_simulations  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.sockets
-@pytest.mark.usefixtures("forked_simulations")
+@pytest.mark.preloaded
 @pytest.mark.parametrize(
     "way",
     [

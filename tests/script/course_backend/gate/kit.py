@@ -34,7 +34,7 @@ class Script:
     """The topologies in which the row has no meaning. Its docstring says why."""
     sites, rounds, weight = 4, 3, 1
     fewest_sites = 3
-    """Those of a mistaken row in the table, except on a ring. More only cost time, unless the mistake needs them."""
+    """How many sites run a mistaken script of the table, except on a ring. Raise it if the mistake needs more."""
 
     def __init__(self, index, topology):
         self.index, self.topology = index, topology

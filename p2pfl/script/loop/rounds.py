@@ -256,9 +256,10 @@ class GroupRounds[ModelT]:
                 backend = await opener.open(model, form, addend, terms, frozen)
             loop = OpenLoop(backend, self._script, self._settings, access, frozen_check, averages)
             await loop.best.open()
-            if isinstance(self._life, _Opening):  # Another task may have left the group, and so closed this loop.
-                self._life = loop
-                on_failure.pop_all()
+            if not isinstance(self._life, _Opening):  # That task has left the group, or has entered this loop too.
+                raise UserError("another task has ended this loop of rounds before its first round; use it in one task")
+            self._life = loop
+            on_failure.pop_all()
 
     def _watch_unshared(self, gate: Gate) -> tuple[FrozenCheck, LocalAverageCheck]:
         """Begin to watch the tensors that no mean gets. It blocks."""

@@ -260,9 +260,8 @@ def test_patience_that_grows_during_the_wait_holds_for_a_slow_site():
     async def during(seat, round):
         if (seat, round) == (1, 3):
             await asyncio.sleep(100)
-            server = course.world.seats[0]
-            server.roles[-1].patience = math.inf
-            server.node.notify_change()
+            course.patience = math.inf
+            course.world.seats[0].node.notify_change()
             await asyncio.sleep(900)
 
     course = Scripted(rounds=4)

@@ -157,6 +157,19 @@ async def test_a_loop_is_entered_by_one_task():
         await alone(program)
 
 
+async def test_a_loop_that_another_task_has_ended_while_it_opened_gives_no_round():
+    async def program(group, number):
+        rounds = aiter(group.rounds(np.zeros(2), 1))
+        first = asyncio.create_task(anext(rounds))
+        await asyncio.sleep(0)
+        with pytest.raises(UserError, match="is being entered"):
+            await anext(rounds)
+        await first
+
+    with pytest.raises(UserError, match="another task has ended this loop"):
+        await alone(program)
+
+
 async def test_a_loop_runs_once():
     async def program(group, number):
         rounds = group.rounds(np.zeros(2), 1)
